@@ -35,6 +35,7 @@ from lmray.components.tasks.decision import Decision
 from lmray.config import dump
 from lmray.evaluate.confidence import wilson_interval
 from lmray.job import ServeJob, TrainJob, load
+from lmray.new.train import scaffold_train_job
 from lmray.programs import run_on_one_rank
 from lmray.serve.http.build import ModelReplicas
 from lmray.serve.prepare import prepare_models
@@ -43,7 +44,6 @@ from lmray.serve.replica.start import start_engine
 from lmray.teams.app import build_endpoint_app
 from lmray.testing.jobs import write_jsonl
 from lmray.train.choices import choose_values
-from lmray.train.scaffold import scaffold_train_job
 
 THREADS = torch.get_num_threads()
 ARMS = ("generate", "decide")

@@ -38,7 +38,6 @@ import numpy as np
 import torch
 
 import lmray
-from lmray.api.runner.scaffold import DEFAULT_EMBEDDER, DEFAULT_MODEL
 from lmray.config import dump
 from lmray.config.places import cache_root
 from lmray.data.examples import read_examples
@@ -47,6 +46,7 @@ from lmray.data.tokenization.decisions import get_input
 from lmray.evaluate.baselines import compare_with_baselines, score_baseline_answer, scores_answers
 from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
 from lmray.job import EvaluateJob, ServeJob, TrainJob, load
+from lmray.new.command import DEFAULT_EMBEDDER, DEFAULT_MODEL
 from lmray.serve.fine_tuning_plan import DEFAULTS
 from lmray.store.metrics.names import get_metric
 from lmray.store.storage.files import sha256_json, write_atomic, write_json

@@ -23,16 +23,16 @@ from autoscaling import Simulation, Trace, drive_ray_serve
 
 from lmray.config.search import SearchConfig
 from lmray.job import SweepJob, TrainJob, load
+from lmray.new.sweep import scaffold_sweep
+from lmray.new.train import scaffold_train_job
 from lmray.scheduling.admission import QueuedJob, QueueState, find_turn
 from lmray.scheduling.allocation import allocate
 from lmray.scheduling.endpoints import NODE_ID_LABEL, Endpoint, Replica
 from lmray.scheduling.preemption import Lease, PendingClaim, PendingReplica, PendingWorkers, Rank, Usage
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
-from lmray.sweep.scaffold import scaffold_sweep
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.choices import choose_values
-from lmray.train.scaffold import scaffold_train_job
 
 REPLICA_START_S = 150
 DRIVER_START_S = 40

@@ -33,10 +33,10 @@ import yaml
 
 from lmray.config import dump
 from lmray.job import load
+from lmray.new.sweep import NUM_DENSE_TRIALS, NUM_PRUNING_TRIALS
 from lmray.store.storage.files import write_atomic
 from lmray.sweep.jobs import make_best_job
 from lmray.sweep.record import Trial, read_trials
-from lmray.sweep.scaffold import NUM_DENSE_TRIALS, NUM_PRUNING_TRIALS
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))

@@ -30,13 +30,13 @@ from lmray.cli.output import format_table
 from lmray.config import dump
 from lmray.evaluate.metric_table import comparison_rows
 from lmray.job import EvaluateJob, SweepJob
+from lmray.new.sweep import LORA_RATES, RANKS
 from lmray.programs import run_on_one_rank
 from lmray.store.metrics.events import read_events
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
 from lmray.sweep.formatting import format_value
 from lmray.sweep.record import RESULT_FILE, read_trials
-from lmray.sweep.scaffold import LORA_RATES, RANKS
 from lmray.testing.jobs import write_jsonl
 
 METRIC = "eval.accuracy"

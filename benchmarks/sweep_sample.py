@@ -25,11 +25,11 @@ from defaults import Bench
 from defaults_data import Row, Splits
 
 import lmray
-from lmray.api.runner.scaffold import DEFAULT_MODEL
 from lmray.job import TrainJob
 from lmray.job.sweep import FRACTION_KEY
+from lmray.new.command import DEFAULT_MODEL
+from lmray.new.sweep import NUM_TRIALS, STEP_FRACTION
 from lmray.sweep.base_models import find_usual_rate
-from lmray.sweep.scaffold import NUM_TRIALS, STEP_FRACTION
 from lmray.sweep.staged import RATE
 from lmray.sweep.uncertainty import compute_interval, resample_losses
 from lmray.train.example_values import read_example_values

@@ -15,8 +15,6 @@ from lmray.api.data import Rows, dataset, has_splits, is_table, name_row, name_t
 from lmray.api.event_loop import suspend_event_loop
 from lmray.api.location import Location, log_line, make_absolute
 from lmray.api.results import JobResult, Plan
-from lmray.api.runner.hints import is_override, reword_errors, to_python
-from lmray.api.runner.scaffold import scaffold_training
 from lmray.config import Document, dump_written
 from lmray.config.installation import require_full_install
 from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
@@ -26,6 +24,8 @@ from lmray.errors import ConfigError, DataError
 from lmray.job import JOB_READING, Job, TrainJob, decode_job, load, open_stored_job
 from lmray.launcher.input_files import is_local_path
 from lmray.launcher.job_files import JOB_FILE
+from lmray.new.command import scaffold_training
+from lmray.new.hints import is_override, reword_errors, to_python
 from lmray.on_ray.jobs.data_upload import pack_job, pack_sources
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES
 from lmray.store.storage.snapshots import find_snapshots

@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lmray.api.runner.hints import check_data_argument, is_override, reword_errors, to_command_line
-from lmray.api.runner.scaffold import (
+from lmray.cli.output import CLIENT, can_ask, clean_stdout, print_stderr
+from lmray.cli.remote import JOB_PATH_VARIABLE, Paths, add_address, find_path_from_stdout
+from lmray.cli.stdout_file import find_stdout_path
+from lmray.errors import ConfigError
+from lmray.new.command import (
     DEFAULT_EMBEDDER,
     DEFAULT_MODEL,
     DEFAULT_TEACHER,
     DEFAULT_VISION_MODEL,
     scaffold_training,
 )
-from lmray.cli.output import CLIENT, can_ask, clean_stdout, print_stderr
-from lmray.cli.remote import JOB_PATH_VARIABLE, Paths, add_address, find_path_from_stdout
-from lmray.cli.stdout_file import find_stdout_path
-from lmray.errors import ConfigError
+from lmray.new.hints import check_data_argument, is_override, reword_errors, to_command_line
 from lmray.store.storage.target import format_local_option
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def serve(
     Example: lmray new serve faq > serve.yaml
     """
     with clean_stdout(True):
-        from lmray.serve.scaffold import scaffold_serve_job
+        from lmray.new.serve import scaffold_serve_job
 
         if CLIENT.get() is None:
             scaffold = scaffold_serve_job(artifacts or (), name=name)
@@ -174,14 +174,14 @@ def sweep(
     with clean_stdout(True):
         from lmray.api.runner.checks import check_train
         from lmray.job import TrainJob, load
-        from lmray.on_ray.auto_gpus import resolve_auto_gpus
-        from lmray.on_ray.preflight import find_cluster_nodes
-        from lmray.sweep.scaffold import (
+        from lmray.new.sweep import (
             scaffold_base_models,
             scaffold_compression,
             scaffold_sample_search,
             scaffold_sweep,
         )
+        from lmray.on_ray.auto_gpus import resolve_auto_gpus
+        from lmray.on_ray.preflight import find_cluster_nodes
 
         on_cluster = CLIENT.get() is not None
 

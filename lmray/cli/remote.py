@@ -19,13 +19,13 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from lmray.api.runner.hints import is_override
 from lmray.cli.output import Address, can_ask, clean_stdout, confirm, has_terminal_output, print_stderr
 from lmray.cli.retraining import RUNTIME_ENV_FILE, make_submit_command
 from lmray.cli.stdout_file import find_stdout_path
 from lmray.common.units import human_bytes
 from lmray.errors import ConfigError
 from lmray.launcher.command_line import COMMAND_VARIABLE, DESTINATION_VARIABLE
+from lmray.new.hints import is_override
 from lmray.store.storage.target import find_target
 
 CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"

@@ -15,14 +15,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lmray.api.runner.model_choice import (
-    ModelChoice,
-    choose_by_hardware,
-    find_smallest_gpu,
-    keep_model,
-    require_model,
-    require_store,
-)
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.connect import DESCRIBE_CLUSTER
 from lmray.cli.new import DEFAULT_MODEL
@@ -30,6 +22,14 @@ from lmray.cli.output import Overrides, can_ask, print_stderr
 from lmray.cli.run import run_to_completion
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.models.default_models import SMALL_MODEL, TEXT_MODELS
+from lmray.new.model_choice import (
+    ModelChoice,
+    choose_by_hardware,
+    find_smallest_gpu,
+    keep_model,
+    require_model,
+    require_store,
+)
 from lmray.store.storage.target import format_local_option
 
 if TYPE_CHECKING:

@@ -11,7 +11,10 @@ from lmray.components.tasks._labels import MAX_LABELS, find_label
 from lmray.components.tasks._words import estimate_num_words
 from lmray.components.tasks.json_match import unwrap_fence
 from lmray.data.base import Example
+from lmray.data.guess_language import is_english
+from lmray.data.tokenization.decisions import get_input
 from lmray.evaluate.completions import sample_evenly
+from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER
 
 SAMPLE_SIZE = 1000
 MAX_SHORT_WORDS = 8
@@ -69,3 +72,12 @@ def _is_json(answer: str) -> bool:
         return isinstance(json.loads(unwrap_fence(answer)), dict | list)
     except (ValueError, RecursionError):
         return False
+
+
+def choose_embedder(examples: Sequence[Example]) -> str:
+    """The small embedder that reads the inputs of the decisions `examples`."""
+    return SMALL_EMBEDDER.source if is_english(sample_inputs(examples)) else MULTILINGUAL_EMBEDDER
+
+
+def sample_inputs(examples: Sequence[Example]) -> list[str]:
+    return [get_input(example) for example in sample_evenly(examples, SAMPLE_SIZE)]

@@ -17,7 +17,7 @@ from lmray.evaluate.baselines import compare_with_baselines, describe_failure
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE, save_suspect_labels
-from lmray.evaluate.task_choice import SAMPLE_SIZE, choose_tasks
+from lmray.evaluate.task_choice import SAMPLE_SIZE, choose_embedder, choose_tasks
 from lmray.inference.engines._native.slot_core import check_layer_types
 from lmray.job import TrainJob
 from lmray.job.hyperparameters import Workload, choose_settings, keep_saving_by_steps, select_by_decisions
@@ -32,7 +32,6 @@ from lmray.store.storage.files import sha256_json
 from lmray.train.final_evaluation import check_stop
 from lmray.train.finished import FinishedTrainer
 from lmray.train.planning.seen_rows import find_seen_rows, list_parents
-from lmray.train.scaffold_head import choose_embedder
 
 MAX_STEM_CHARS = 52
 """A name of this length has room for a suffix."""

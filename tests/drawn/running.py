@@ -16,11 +16,11 @@ import transformers
 import lmray
 from lmray.context import Result
 from lmray.job import TrainJob
+from lmray.new.serve import scaffold_serve_job
 from lmray.programs import open_local_context, run_program
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
-from lmray.serve.scaffold import scaffold_serve_job
 from lmray.store.runs.storage import open_run_storage
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
 from tests.support.ranks import run_ranks

@@ -12,11 +12,11 @@ from typing import Any
 import lmray
 from lmray.inference.engines.base import Request, TokenEvent
 from lmray.job import ServeJob
+from lmray.new.serve import scaffold_serve_job
 from lmray.serve.prepare import plan_promotion
 from lmray.serve.replica.coalesce import coalesce_events
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
-from lmray.serve.scaffold import scaffold_serve_job
 from tests.drawn_endpoints.draw import Draw
 from tests.drawn_endpoints.options import DEFAULTS, ENGINES, GATEWAYS
 from tests.drawn_endpoints.tickets import Json

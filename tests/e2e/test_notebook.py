@@ -8,7 +8,7 @@ import pytest
 from jupyter_client.kernelspec import KernelSpecManager
 from jupyter_client.manager import KernelManager
 
-from lmray.api.runner.scaffold import DEFAULT_MODEL
+from lmray.new.command import DEFAULT_MODEL
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.events import read_attempts, read_events
 from lmray.store.storage.store import open_store

@@ -10,9 +10,9 @@ import pytest
 from lmray.errors import ArtifactError
 from lmray.job import load
 from lmray.models.loading.source import find_model
-from lmray.serve.scaffold import scaffold_serve_job
+from lmray.new.serve import scaffold_serve_job
+from lmray.new.train import scaffold_train_job
 from lmray.testing.jobs import run_here, write_jsonl
-from lmray.train.scaffold import scaffold_train_job
 from tests.unit.teams.endpoints import serve_here
 from tests.unit.teams.queues import FakeQueue
 

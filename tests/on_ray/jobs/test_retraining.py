@@ -11,9 +11,9 @@ import pytest
 
 from lmray.job import load
 from lmray.launcher.removal.run_files import list_kept_files
+from lmray.new.train import scaffold_train_job
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
-from lmray.train.scaffold import scaffold_train_job
 from tests.support.in_process import run_in_process
 from tests.unit.cli.test_retraining import SHORT, TEAMS, read_commands, write_tickets
 

@@ -12,8 +12,8 @@ import pytest
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.job import decode_job
+from lmray.new.serve import scaffold_serve_job
 from lmray.on_ray.serve.endpoint import serve
-from lmray.serve.scaffold import scaffold_serve_job
 from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.listening import free_port

@@ -11,13 +11,13 @@ from lmray.api.runner import checks
 from lmray.config import dump
 from lmray.errors import ConfigError, DivergenceError, LmrayError
 from lmray.job import load
+from lmray.new.sweep import scaffold_sample_search, scaffold_sweep
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.jobs import check_sweep
 from lmray.sweep.overview import describe_sweep
 from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.sample_search import SampleThenFull
-from lmray.sweep.scaffold import scaffold_sample_search, scaffold_sweep
 from lmray.sweep.trial_jobs import make_trial_job
 from lmray.sweep.warm_start import read_start_points
 from tests.on_ray.tune.sweeps import STEPS, InProcess

@@ -8,15 +8,15 @@ import pytest
 from typer.testing import CliRunner
 
 import lmray
-from lmray.api.runner.hints import check_data_argument, is_override, to_command_line, to_python
 from lmray.cli.new import app
 from lmray.config.reader import parse_value
 from lmray.config.writer import apply_overrides
 from lmray.data.examples import read_examples
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
+from lmray.new.hints import check_data_argument, is_override, to_command_line, to_python
+from lmray.new.train import scaffold_train_job
 from lmray.testing.jobs import write_jsonl
-from lmray.train.scaffold import scaffold_train_job
 
 ROWS = [
     {"prompt": f"How do I reset device {n}?", "response": f"Hold its button for {n} seconds.", "correctness": n % 5}

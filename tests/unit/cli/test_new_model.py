@@ -14,7 +14,6 @@ import yaml
 from huggingface_hub import constants
 
 import lmray
-from lmray.api.runner.model_choice import find_smallest_gpu
 from lmray.cli import new, remote, ui
 from lmray.common.units import human_bytes
 from lmray.config import dump_written
@@ -27,6 +26,7 @@ from lmray.models.default_models import (
     choose_for_gpu,
 )
 from lmray.models.loading.source import find_model
+from lmray.new.model_choice import find_smallest_gpu
 from lmray.scheduling.queue import NodeSpec
 from lmray.scheduling.resources.hardware import Machine
 from lmray.store.artifacts.artifact import Artifacts

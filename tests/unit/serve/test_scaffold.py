@@ -16,6 +16,7 @@ from lmray.job import ServeJob, decode_job
 from lmray.job.stored import StoredJob, parse_stored_job, restore_job
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
+from lmray.new.serve import scaffold_serve_job
 from lmray.on_ray.serve import capacity
 from lmray.on_ray.serve_state import check_address, suggest_address
 from lmray.scheduling.queue import Cluster, NodeSpec, count_cores
@@ -25,7 +26,6 @@ from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.fleet.stages import record_last_served
 from lmray.serve.key_store import KeyStore, StoredKey
 from lmray.serve.prepare import plan_promotion, prepare_models
-from lmray.serve.scaffold import scaffold_serve_job
 from lmray.serve.summary import describe_model
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store

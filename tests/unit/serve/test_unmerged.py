@@ -15,6 +15,7 @@ from lmray.errors import ConfigError
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
+from lmray.new.serve import scaffold_serve_job
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.serve.first_promotion import initialize_stages
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
@@ -23,7 +24,6 @@ from lmray.serve.fleet.stages import StageFollower, record_last_served
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.serve.promotion_warnings import list_promotion_warnings
-from lmray.serve.scaffold import scaffold_serve_job
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.leases import LeaseHolder
 from lmray.store.audit.log import record

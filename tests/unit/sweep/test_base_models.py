@@ -14,6 +14,7 @@ from lmray.config import dump
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import load
 from lmray.job.space import with_values
+from lmray.new.sweep import scaffold_base_models
 from lmray.pipeline.rescoring import make_evaluation, score_version
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
@@ -23,7 +24,6 @@ from lmray.sweep.jobs import check_sweep, make_timing_job
 from lmray.sweep.overview import describe_sweep
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import sample_next_values
-from lmray.sweep.scaffold import scaffold_base_models
 from lmray.sweep.staged import RATE
 from lmray.sweep.summary import summarize_sweep
 from lmray.sweep.trial_jobs import make_trial_job

@@ -9,11 +9,11 @@ from lmray.config import dump, dump_written
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.job.space import list_combinations
+from lmray.new.sweep import scaffold_compression, scaffold_sweep
 from lmray.sweep.baseline import is_baseline
 from lmray.sweep.jobs import check_sweep
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import sample_next_values
-from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
 from lmray.sweep.trial_jobs import make_trial_job
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder

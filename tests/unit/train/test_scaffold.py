@@ -9,11 +9,11 @@ import yaml
 from lmray.config import is_name
 from lmray.data.choose import choose_eval_split
 from lmray.job import load
+from lmray.new.train import derive_name, scaffold_train_job
 from lmray.testing.jobs import write_jsonl
 from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
 from lmray.train.sample_settings import choose_max_length, choose_schedule
-from lmray.train.scaffold import derive_name, scaffold_train_job
 
 
 @pytest.mark.parametrize(

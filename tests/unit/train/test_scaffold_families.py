@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from lmray import load
+from lmray.new.train import scaffold_train_job
 from lmray.testing.families import CONFIGS, tiny_family_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
 from lmray.train.rule import MIN_PACKED_EXAMPLES
-from lmray.train.scaffold import scaffold_train_job
 
 pytestmark = pytest.mark.slow
 TABLES = {

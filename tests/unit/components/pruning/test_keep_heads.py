@@ -11,7 +11,7 @@ from transformers import Qwen2Config, Qwen2ForCausalLM, set_seed
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
-from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
+from lmray.new.sweep import scaffold_compression, scaffold_sweep
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan

@@ -22,11 +22,11 @@ from lmray.models.loading.load import load_tokenizer
 from lmray.models.templates.chatml import Chatml
 from lmray.models.vision.image import read_image
 from lmray.models.vision.processor import get_image_processor, load_processor
+from lmray.new.train import scaffold_train_job
 from lmray.testing.families import NEEDS_TORCHVISION, PROCESSORS, make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.planning.data_facts import describe_images, preview, summarize_data
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.scaffold import scaffold_train_job
 
 A, B = read_image(make_image_bytes(0), "a"), read_image(make_image_bytes(1, (64, 32)), "b")
 FAMILIES = [

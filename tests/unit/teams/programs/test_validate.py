@@ -13,13 +13,13 @@ from lmray.config import Document, dump
 from lmray.errors import CapacityError
 from lmray.job import decode_job, load
 from lmray.models.loading.load import load_config
+from lmray.new.train import scaffold_train_job
 from lmray.preflight import check_training
 from lmray.serve.prepare import prepare_models
 from lmray.teams.fine_tuning.record import Validation
 from lmray.teams.programs.validate import validate
 from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.train.choices import choose_values
-from lmray.train.scaffold import scaffold_train_job
 from tests.unit.teams.endpoints import chat_rows, make_job, serve_here, to_jsonl
 from tests.unit.teams.queues import FakeQueue
 

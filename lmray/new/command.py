@@ -8,8 +8,19 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from lmray.api.runner.hints import reword_errors
-from lmray.api.runner.model_choice import (
+from lmray.errors import ArtifactError, ConfigError, RemoteError
+from lmray.models.default_models import (
+    MULTILINGUAL_EMBEDDER,
+    PIPELINE_MODELS,
+    SMALL_EMBEDDER,
+    SMALL_MODEL,
+    SMALL_TEACHER,
+    SMALL_VISION_MODEL,
+    TEXT_MODELS,
+    VISION_MODELS,
+)
+from lmray.new.hints import reword_errors
+from lmray.new.model_choice import (
     INDENT,
     ModelChoice,
     SmallestGpu,
@@ -22,22 +33,11 @@ from lmray.api.runner.model_choice import (
     take_small_model,
     trains_all_weights,
 )
-from lmray.errors import ArtifactError, ConfigError, RemoteError
-from lmray.models.default_models import (
-    MULTILINGUAL_EMBEDDER,
-    PIPELINE_MODELS,
-    SMALL_EMBEDDER,
-    SMALL_MODEL,
-    SMALL_TEACHER,
-    SMALL_VISION_MODEL,
-    TEXT_MODELS,
-    VISION_MODELS,
-)
 
 if TYPE_CHECKING:
     from lmray.config.writer import Scaffold
     from lmray.models.saved import ModelTask
-    from lmray.pipeline.scaffold import PipelineInputs
+    from lmray.new.pipeline import PipelineInputs
 
 DEFAULT_MODEL = SMALL_MODEL.source
 DEFAULT_VISION_MODEL = SMALL_VISION_MODEL.source
@@ -102,8 +102,8 @@ def scaffold_training(
     from lmray.config.writer import expand_overrides
     from lmray.data.spec import DataSource
     from lmray.job import TrainJob
-    from lmray.pipeline.scaffold import PipelineInputs
-    from lmray.train.scaffold import derive_name
+    from lmray.new.pipeline import PipelineInputs
+    from lmray.new.train import derive_name
 
     overrides = expand_overrides(TrainJob, overrides)  # the draft finds its overrides by their keys
     options: dict[str, Any] = dict(reading)
@@ -167,7 +167,7 @@ def _scaffold_pipeline(
     on_cluster: bool,
     has_terminal: bool,
 ) -> Scaffold:
-    from lmray.pipeline.scaffold import scaffold_embed_pipeline, scaffold_pipeline
+    from lmray.new.pipeline import scaffold_embed_pipeline, scaffold_pipeline
 
     if not embed:
         teacher = teacher or model
@@ -224,9 +224,9 @@ def _scaffold_job(
 ) -> Scaffold:
     """`command` is the result of `_list_arguments`, if the user has a shell."""
     from lmray.data.guess import has_images
-    from lmray.train.scaffold import scaffold_train_job
-    from lmray.train.scaffold_embed import scaffold_embed_job
-    from lmray.train.scaffold_head import scaffold_head_job
+    from lmray.new.embed import scaffold_embed_job
+    from lmray.new.head import scaffold_head_job
+    from lmray.new.train import scaffold_train_job
 
     takes_images = not embed and any(has_images(source, **inputs.options) for source in inputs.labeled)
     gpu = _find_gpu(on_cluster, inputs.overrides)
@@ -300,9 +300,9 @@ def _suggest_embedder(scaffold: Scaffold, name: str, command: Sequence[str] | No
     from lmray.config import Document
     from lmray.config.reader import parse_value
     from lmray.data.examples import read_examples
+    from lmray.evaluate.task_choice import choose_embedder
     from lmray.job import TrainJob, decode_job
     from lmray.store.storage.target import format_local_option
-    from lmray.train.scaffold_head import choose_embedder
 
     job = decode_job(Document("the draft", parse_value(scaffold.text, "the draft")))
     if not isinstance(job, TrainJob) or not job.has_only_decisions:

@@ -44,7 +44,6 @@ from lmray.data.source_rows import has_split_files
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
-from lmray.models.spec import ModelSpec
 from lmray.train.planning.data_facts import describe_skipped, make_visible
 from lmray.train.sample_settings import WITHOUT_TILES, splits_images
 
@@ -217,10 +216,6 @@ class _DataSection(Config):
     """A job without its other sections, so that an error names an override by its whole key."""
 
     data: DataSpec
-
-
-class _ModelSection(Config):
-    model: ModelSpec
 
 
 class _MethodSection(Config):

@@ -29,8 +29,8 @@ from lmray.errors import DataError
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
 from lmray.models.pooling.spec import PoolingSpec, read_pooling_spec, require_pooling_task
+from lmray.new.train import format_source, make_data_spec, render_train_job
 from lmray.train.planning.data_facts import describe_skipped, describe_unread, make_visible
-from lmray.train.scaffold import format_source, make_data_spec, render_train_job
 
 MAX_SHOWN_DOCUMENTS = 4
 MAX_SHOWN_CHARS = 100

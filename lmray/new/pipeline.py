@@ -27,9 +27,9 @@ from lmray.models.loading.load import has_template, load_config
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.pooling.spec import require_pooling_task
 from lmray.models.rope import get_max_positions
+from lmray.new.train import DataDraft, find_method, format_source, read_draft, render_train_job
 from lmray.train.choices import choose_values
 from lmray.train.sample_settings import SAMPLE_SIZE, measure_max_length
-from lmray.train.scaffold import DataDraft, find_method, format_source, read_draft, render_train_job
 
 T = TypeVar("T")
 HEAD = """\

@@ -1,4 +1,4 @@
-"""Generates the job in which an embedder learns to decide, and chooses the embedder to suggest for a table.
+"""Generates the job in which an embedder learns to decide.
 
 The job reads and splits the rows as a language model's job does, so that the scores of the two compare.
 """
@@ -9,17 +9,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from lmray.config.writer import Scaffold
-from lmray.data.base import Example
 from lmray.data.guess_language import is_english
-from lmray.data.tokenization.decisions import get_input
 from lmray.errors import ArtifactError, ConfigError
-from lmray.evaluate.completions import sample_evenly
-from lmray.evaluate.task_choice import SAMPLE_SIZE
+from lmray.evaluate.task_choice import sample_inputs
 from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.pooling.spec import require_pooling_task
-from lmray.train.scaffold import GENERATE_NOTE, DataDraft, read_draft, render_train_job
+from lmray.new.train import GENERATE_NOTE, DataDraft, read_draft, render_train_job
 
 MAX_UNKNOWN_SHARE = 0.1
 """The share of unknown tokens from which a job is warned of. Japanese has about twice as many for an English model."""
@@ -50,7 +47,7 @@ def scaffold_head_job(
     _check_labels(draft, model)
 
     notes = [note for note in draft.notes if note != GENERATE_NOTE]
-    notes += _warn_of_language(found, _sample_inputs(draft.examples.train))
+    notes += _warn_of_language(found, sample_inputs(draft.examples.train))
     tree = {"name": name, "model": model, "data": draft.format_data()}
     return Scaffold(render_train_job(tree, overrides), tuple(notes))
 
@@ -81,12 +78,3 @@ def _warn_of_language(model: ResolvedModel, texts: Sequence[str]) -> Iterator[st
         yield f"warning    {found}; {hint}"
     elif model.source == SMALL_EMBEDDER.source and not is_english(texts):
         yield f"warning    the inputs do not seem to be English, and {model.source} knows little else; {hint}"
-
-
-def choose_embedder(examples: Sequence[Example]) -> str:
-    """The small embedder that reads the inputs of the decisions `examples`."""
-    return SMALL_EMBEDDER.source if is_english(_sample_inputs(examples)) else MULTILINGUAL_EMBEDDER
-
-
-def _sample_inputs(examples: Sequence[Example]) -> list[str]:
-    return [get_input(example) for example in sample_evenly(examples, SAMPLE_SIZE)]
