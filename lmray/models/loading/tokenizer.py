@@ -54,6 +54,13 @@ def has_template(folder: Path, *, trust_remote_code: bool = False) -> bool:
     return bool(load_tokenizer(folder, chat=False, trust_remote_code=trust_remote_code).chat_template)
 
 
+def has_thinking_switch(folder: Path, *, trust_remote_code: bool = False) -> bool:
+    """Whether the chat template reads `enable_thinking`, as that of Qwen3 does, and no job's
+    `model.chat_template_kwargs` have been saved in it as that variable's default. Raises like `load_tokenizer`."""
+    template = str(load_tokenizer(folder, chat=False, trust_remote_code=trust_remote_code).chat_template)
+    return "enable_thinking" in template and "{%- set enable_thinking = enable_thinking if " not in template
+
+
 def make_load_error(folder: Path, error: Exception) -> ArtifactError:
     if "trust_remote_code" in str(error):
         hint = (
