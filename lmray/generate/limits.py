@@ -6,26 +6,22 @@ import json
 import math
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from lmray.data.base import Prompt
 from lmray.data.prompts import PromptDataset
 from lmray.data.tokenization.tokenize import encode, encode_prompt
-from lmray.errors import ArtifactError, DataError
+from lmray.errors import DataError
+from lmray.generate.choices import ChosenValues
 from lmray.generate.requests import RequestFile
 from lmray.generate.teacher import TeacherPrompts
 from lmray.inference.engines.base import DEFAULT_MAX_LENGTH
 from lmray.job import BatchJob
-from lmray.job.stored import read_stored_job
 from lmray.models.call import DEFAULT_MAX_TOKENS, ModelCall, choose_max_tokens
-from lmray.store.storage.store import run_folder
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-AnyBatchJob = TypeVar("AnyBatchJob", bound=BatchJob)
 Prompts = PromptDataset | TeacherPrompts | RequestFile
 MAX_TOKENS = "sampling.max_tokens"
 MAX_LENGTH = "engine.max_length"
@@ -39,82 +35,43 @@ BYTES_PER_TOKEN = 3
 _DATA_URL = re.compile(r'"data:[^"]*"')
 
 
-@dataclass(frozen=True)
-class Limits:
-    """The limits that a job has not written, by dotted key, and the plan's lines with their reasons."""
-
-    values: dict[str, int] = field(default_factory=dict)
-    lines: list[str] = field(default_factory=list)
-
-    def add(self, key: str, value: int, reason: str) -> None:
-        self.values[key] = value
-        self.lines.append(f"chosen     {key}: {value}; {reason}")
-
-    def apply(self, job: AnyBatchJob) -> AnyBatchJob:
-        """Returns `job` with these limits, which its stored form does not count as written."""
-        if not self.values:
-            return job
-        choices = replace(job.choices, keys=job.choices.keys.union(self.values))
-        return job.changed(self.values).with_choices(choices)
-
-
 def choose_limits(
     job: BatchJob,
+    chosen: ChosenValues,
     prompts: Prompts,
     tokenizer: PreTrainedTokenizerBase | None = None,
     calls: Sequence[ModelCall] = (),
     context: int | None = None,
-) -> Limits:
-    """Returns the limits that `job` leaves open. A run that has begun keeps its own, so that all shards agree.
+) -> None:
+    """Adds the limits that `job` leaves open to `chosen`.
 
     Args:
         tokenizer: None for a chat server, which has no engine.
         calls: What the model and its adapters record.
         context: The model's context length.
     """
-    limits = Limits()
-    open_keys = []
-    if "max_tokens" not in job.sampling.model_fields_set and not isinstance(prompts, RequestFile):
-        open_keys.append(MAX_TOKENS)
-    if "max_length" not in job.engine.model_fields_set and tokenizer is not None:
-        open_keys.append(MAX_LENGTH)
-    _keep_stored(job, open_keys, limits)
+    needs_max_tokens = not isinstance(prompts, RequestFile) and chosen.is_open(job, MAX_TOKENS)
+    needs_max_length = tokenizer is not None and chosen.is_open(job, MAX_LENGTH)
+    job = chosen.apply(job)
 
     # The most tokens that a row can get.
     room = context
-    if MAX_LENGTH in limits.values:
-        room = limits.values[MAX_LENGTH]
-    elif "max_length" in job.engine.model_fields_set and tokenizer is not None:
+    if tokenizer is not None and not needs_max_length:
         room = job.engine.max_length
     elif cache_tokens := getattr(job.engine, "cache_tokens", None):
         room = min(cache_tokens, context or cache_tokens)
 
-    if MAX_TOKENS in open_keys and MAX_TOKENS not in limits.values:
+    if needs_max_tokens:
         assert not isinstance(prompts, RequestFile)
-        limits.add(MAX_TOKENS, *_choose_max_tokens(prompts.longest_reference, tokenizer, calls, room))
+        chosen.add(MAX_TOKENS, *_choose_max_tokens(prompts.longest_reference, tokenizer, calls, room))
 
-    if MAX_LENGTH in open_keys and MAX_LENGTH not in limits.values:
+    if needs_max_length:
         assert tokenizer is not None
         if isinstance(prompts, RequestFile):
             rows = _estimate_requests(prompts, tokenizer, calls)
         else:
-            rows = _measure_prompts(prompts, tokenizer, calls, limits.values.get(MAX_TOKENS, job.sampling.max_tokens))
-        limits.add(MAX_LENGTH, *_choose_max_length(rows, room))
-    return limits
-
-
-def _keep_stored(job: BatchJob, open_keys: Sequence[str], limits: Limits) -> None:
-    stored = None
-    with suppress(ArtifactError):  # the run replaces a corrupt file
-        stored = read_stored_job(run_folder(job))
-    if stored is None or stored.values.get("kind") != job.kind:
-        return
-
-    for key in open_keys:
-        section, name = key.split(".")
-        value = stored.values[section].get(name)
-        if value is not None and not stored.is_written((section, name)):
-            limits.add(key, value, "the run began with it")
+            rows = _measure_prompts(prompts, tokenizer, calls, chosen.values.get(MAX_TOKENS, job.sampling.max_tokens))
+        chosen.add(MAX_LENGTH, *_choose_max_length(rows, room))
 
 
 def _choose_max_tokens(

@@ -18,8 +18,9 @@ from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import read_prompts
 from lmray.data.responses import check_responses
 from lmray.errors import ArtifactError, ConfigError, RunConflictError
+from lmray.generate.choices import ChosenValues, choose_for_prompts, turn_off_thinking
 from lmray.generate.facts import AdapterFacts, DataFacts, ModelFacts
-from lmray.generate.limits import Limits, Prompts, choose_limits
+from lmray.generate.limits import Prompts, choose_limits
 from lmray.generate.requests import RequestFile
 from lmray.generate.teacher import TeacherPrompts, describe_synthesis
 from lmray.generate.tool_calls import check_tool_format
@@ -74,7 +75,7 @@ class PreparedGeneration:
     """For a job with `requests`: the values of the sampling parameters that they omit."""
     system_messages: Mapping[str | None, str] = field(default_factory=dict)
     """The system message for a prompt without one, by the keys of `adapters`. The model's own is under None."""
-    limits: Limits = field(default_factory=Limits)
+    limits: ChosenValues = field(default_factory=ChosenValues)
 
 
 @dataclass(frozen=True)
@@ -90,8 +91,8 @@ class GeneratePlan:
     """Keyed by the reference used in the job or its rows."""
     data: DataFacts
     num_shards: int
-    limits: Limits = field(default_factory=Limits, compare=False)
-    """What the plan has chosen for the job. `fields` has these values too."""
+    limits: ChosenValues = field(default_factory=ChosenValues, compare=False)
+    """The token limits and the other values that the plan has chosen for the job."""
 
     def to_json(self) -> dict[str, Any]:
         tree = asdict(self) | {"data": self.data.to_json()}
@@ -139,8 +140,15 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model.source})})
     model = find_job_model(job, [job.adapter] if job.adapter else ())
     pooling = _plan_pooling(job, model)
-    prompts = _read_input(job, model, plan)
+    limits = choose_for_prompts(job) if plan is None else ChosenValues()  # a worker's job has its values
+    prompts = _read_input(limits.apply(job), model, plan)
     needs_template = prompts.has_chats and pooling is None
+    if plan is None and needs_template:
+        turn_off_thinking(job, limits)
+    job = limits.apply(job)
+    if "model.chat_template_kwargs" in limits.values:
+        model = find_job_model(job)
+
     tokenizer = load_tokenizer(model.folder, chat=needs_template, trust_remote_code=job.model.trust_remote_code)
     decider = None
     if pooling is not None:  # refuses here a tokenizer or a head that the workers would refuse
@@ -166,11 +174,10 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     if job.model.quantization:
         check_quantizable(meta_model, job.model.quantization)
 
-    limits = Limits()
-    if plan is None and pooling is None:  # a worker's job has its limits, and an embedder cuts texts at its own
+    if plan is None and pooling is None:  # an embedder cuts texts at its own limit
         folders = [model.folder, *(adapter.folder for adapter in adapters.values())]
         calls = [call for folder in folders if (call := ModelCall.from_folder(folder))]
-        limits = choose_limits(job, prompts, tokenizer, calls, get_context_length(meta_model))
+        choose_limits(job, limits, prompts, tokenizer, calls, get_context_length(meta_model))
         job = limits.apply(job)
 
     engine = resolve_engine(job).fit_to(meta_model)
@@ -337,7 +344,8 @@ def read_server_prompts(job: SynthesizeJob) -> TeacherPrompts:
 
 def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePlan:
     """A chat server is known only by its address and the model's name. Raises ConfigError for a missing key."""
-    limits = choose_limits(job, prompts)
+    limits = choose_for_prompts(job)
+    choose_limits(job, limits, prompts)
     job = limits.apply(job)
     assert job.server is not None
     read_server_address(job.server, "teacher")

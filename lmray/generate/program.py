@@ -24,9 +24,9 @@ from lmray.generate.plan import (
     plan_generation,
 )
 from lmray.generate.shards import ShardRecord, busy_seconds
-from lmray.generate.synthesis import has_current_rows, keep_edited_rows, write_rows
+from lmray.generate.synthesis import DROPPED, has_current_rows, keep_edited_rows, write_rows
 from lmray.generate.worker import open_shard_store, start_worker
-from lmray.job import BatchJob, GenerateJob, SynthesizeJob
+from lmray.job import BatchJob, SynthesizeJob
 from lmray.job.stored import write_stored_job
 from lmray.scheduling.resources.cuda import select_device
 from lmray.store.metrics.display import ProgressDisplay
@@ -175,16 +175,17 @@ def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardReco
     write_json(output / MANIFEST, {**header, **totals, "digest": digest, "files": dict(sorted(files.items()))})
     metrics["run.seconds"] = round(seconds, 3)
 
-    # A synthesis drops such rows and counts them. A failed request has its error as its response, as at OpenAI.
     status = "succeeded"
-    if metrics["generate.errors"] and isinstance(job, GenerateJob) and job.requests is None:
+    if metrics["generate.errors"] and getattr(job, "requests", None) is None:
         status = "failed"
-        details["failed"] = [_describe_failed_rows(metrics)]
+        details["failed"] = [_describe_failed_rows(job, metrics)]
     result = Result(status, str(folder), metrics=metrics, seconds=seconds, details=details)
     write_result(folder, result.to_json())
     return result
 
 
-def _describe_failed_rows(metrics: Mapping[str, float]) -> str:
+def _describe_failed_rows(job: BatchJob, metrics: Mapping[str, float]) -> str:
     count = f"{metrics['generate.errors']:,} of {metrics['generate.rows']:,} rows have no completion"
+    if isinstance(job, SynthesizeJob):
+        return f"{count}; {output_folder(job) / DROPPED} says why under `teacher error`, and the other rows are written"
     return f"{count}; their column `error` says why, and the other rows have their answers"

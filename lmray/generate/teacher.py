@@ -22,6 +22,7 @@ from lmray.data.group_ids import hash_prompt
 from lmray.data.prompts import PromptRow, find_longest, format_reference
 from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError, DataError
+from lmray.generate.choices import choose_for_prompts
 from lmray.generate.facts import SynthesisFacts
 from lmray.job import SynthesizeJob
 from lmray.job.inputs import identify_inputs, list_changed, list_unplanned_inputs, read_inputs
@@ -44,6 +45,7 @@ class TeacherPrompts(LazySequence[PromptRow]):
 
     def __init__(self, job: SynthesizeJob, *, asks_for_json: bool = False):
         _check_rewards(job)
+        job = choose_for_prompts(job).apply(job)
         self.train, self.held_out, lines = _read_real_data(job)
         ids = frozenset(hash_prompt(example, None) for example in self.held_out)
         data = RecipeInput(self.train, ids, job.data.bad_rows, job.sampling.seed, lines)

@@ -11,7 +11,7 @@ from lmray.components.recipes.base import Recipe
 from lmray.components.rewards.base import Reward
 from lmray.components.tasks._judge.config import ChatServer
 from lmray.config import Component, Config, HoldsPath, ShortForm, ShortSection
-from lmray.config.generation import OutputFiles, SamplingArgs
+from lmray.config.generation import MAX_COMPLETIONS, OutputFiles, SamplingArgs
 from lmray.data.bad_rows import BadRows
 from lmray.data.spec import EvalData, Sources
 from lmray.inference.engines.base import EngineConfig
@@ -19,6 +19,8 @@ from lmray.job.base import Job
 from lmray.job.generate import GenerateJob
 from lmray.models.spec import ModelSpec
 from lmray.scheduling.resources.spec import Resources
+
+QUESTIONS_PER_PASSAGE = 4
 
 
 class RealData(ShortSection):
@@ -47,7 +49,7 @@ class RowFilters(Config):
 
     max_similarity: Annotated[float, Field(gt=0.0, le=1.0)] = 0.7
     """A row is dropped if the ROUGE-L F-measure between its last user turn and a validation row's reaches this. 1:
-    only for the same words in the same order."""
+    only for the same words in the same order, which is the default with the recipe `label`."""
     rewards: tuple[Annotated[Reward, Component(REWARDS)], ...] = ()
     """Rewards that score a row's completion; see `lmray show rewards`."""
     min_reward: float | None = None
@@ -64,7 +66,9 @@ class TeacherSampling(SamplingArgs):
     """The teacher's sampling parameters, under OpenAI's names."""
 
     temperature: Annotated[float, Field(ge=0.0, le=2.0)] = 0.7
-    """0: greedy decoding."""
+    """0: greedy decoding, which is the default for one completion of the recipe `label`."""
+    n: Annotated[int, Field(ge=1, le=MAX_COMPLETIONS)] = 1
+    """Completions per prompt. The default with the recipe `document_qa` is 4."""
 
 
 class SynthesisOutput(OutputFiles):
@@ -105,6 +109,28 @@ class SynthesizeJob(Job):
 
     def is_name_on_server(self, field: str) -> bool:
         return field == "model" and self.server is not None
+
+    def list_recipe_defaults(self) -> list[tuple[str, float, str]]:
+        """The dotted key, the value and the reason of each default that its recipe changes."""
+        defaults = []
+        if self.recipe.name == "label":
+            reason = "these prompts are real, so only those equal to a validation prompt are dropped"
+            defaults.append(("filters.max_similarity", 1.0, reason))
+            if self.sampling.n == 1:
+                defaults.append(("sampling.temperature", 0.0, "a prompt gets one completion, which is the likeliest"))
+        if self.recipe.name == "document_qa" and self.sampling.temperature:
+            defaults.append(("sampling.n", QUESTIONS_PER_PASSAGE, "that many questions about each passage"))
+        return defaults
+
+    @model_validator(mode="after")
+    def _apply_recipe_defaults(self):
+        for key, value, _ in self.list_recipe_defaults():
+            name, field = key.split(".")
+            section = getattr(self, name)
+            if field not in section.model_fields_set:
+                values = dict(section) | {field: value}
+                object.__setattr__(self, name, type(section).model_construct(set(section.model_fields_set), **values))
+        return self
 
     @model_validator(mode="after")
     def _check_server(self):

@@ -97,13 +97,18 @@ def _check_job(job: Job, is_pending: IsPending) -> None:
 
 def _check_with_choices(job: Any, check: Callable[[Any], None]) -> None:
     """Calls `check` with `job`. Rows in no known format may be read with the columns that a plan chooses."""
-    from lmray.job import EvaluateJob
+    from lmray.job import BatchJob, EvaluateJob
     from lmray.job.choices import choose_rows
 
     try:
         check(job)
     except DataError:
-        if not isinstance(job, EvaluateJob):
+        if isinstance(job, BatchJob):
+            from lmray.generate.choices import choose_for_prompts
+
+            job = choose_rows(job, splits=False)
+            check(choose_for_prompts(job).apply(job))
+        elif not isinstance(job, EvaluateJob):
             check(choose_rows(job, splits=False))
         elif job.data is not None and not _has_open_columns(job.data):  # else they are those of a version yet to come
             raise

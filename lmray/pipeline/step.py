@@ -209,7 +209,7 @@ def _run_job_step(step: ReadyStep, config: Job, started: StepRecord, run: JobRun
     outputs = extract_outputs(result)
     metrics = {**result.metrics, **_get_base(result)}
     if result.status == "failed":
-        error = "; ".join(result.details.get("worse", ())) or "failed"
+        error = "; ".join(result.details.get("worse") or result.details.get("failed", ())) or "failed"
         return started.finish(FAILED, error=error, gives=outputs, metrics=metrics)
 
     digests = read_scores(config, result).digests

@@ -45,7 +45,7 @@ class DocumentQa(PairRecipe):
 
     documents: Annotated[tuple[DocumentSource, ...], Field(min_length=1), OneOrMore()]
     """The documents that the questions are about."""
-    max_passage_chars: Annotated[int, Field(ge=100)] = 1500
+    max_passage_chars: Annotated[int, Field(ge=100)] = 800
     """Maximum characters of a passage. It ends at a paragraph if possible, else at a sentence."""
     prompt: str = PROMPT
     """The teacher's prompt; `{passage}` stands for the text. It must ask for one or more pairs, as lines that start

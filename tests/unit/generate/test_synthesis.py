@@ -93,6 +93,17 @@ def test_rows_have_provenance_and_the_teacher_never_sees_the_validation_set(synt
         assert len(both.eval) == 2 and held_out.isdisjoint(example.completion for example in both.train)
 
 
+def test_prompt_that_fails_fails_the_run_and_the_other_rows_are_written(synthesis, teacher):
+    answer = teacher.reply
+    teacher.reply = lambda prompt: Response("too long", 400) if topic_of(prompt) == "wifi" else answer(prompt)
+    for result in (run_in_process(synthesis()), run_in_process(synthesis())):
+        assert result.status == "failed" and len(read_rows(result)) == 4
+        assert "1 of 5" in result.details["failed"][0] and "dropped.jsonl" in result.details["failed"][0]
+
+    teacher.reply = lambda prompt: " " if topic_of(prompt) == "wifi" else answer(prompt)
+    assert run_in_process(synthesis(), restart=True).status == "succeeded"
+
+
 def test_every_candidate_is_kept_or_counted_with_its_reason(synthesis, teacher, data, tmp_path):
     replies = {
         "kept": "<b>a new wording</b>",
@@ -353,7 +364,7 @@ def test_pairs_are_asked_for_by_schema_where_the_engine_can(synthesis, tmp_path,
 def test_the_native_engine_follows_the_schema(synthesis, tmp_path):
     (tmp_path / "a.md").write_text("Leave is ten days.")
     recipe = {"name": "document_qa", "documents": [{"source": str(tmp_path / "a.md")}], "prompt": "{passage}"}
-    job = synthesis(remote=False, recipe=recipe | {"structured_output": True}, sampling={"max_tokens": 24})
+    job = synthesis(remote=False, recipe=recipe | {"structured_output": True}, sampling={"max_tokens": 24, "n": 1})
     with pytest.raises(DataError, match="1 truncated"):
         run_in_process(job)
     assert json.loads((output_folder(job) / "dropped.jsonl").read_bytes())["detail"].startswith("{")
