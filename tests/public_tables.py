@@ -127,7 +127,7 @@ TABLES = [
     Table("hub:samsum", "id=int, <dialogue=long, >summary=text"),
     Table("hub:billsum", "<text=long, >summary=text, title=text"),
     Table("hub:scientific_papers", "<article=long, >abstract=text, section_names=title"),
-    Table("hub:aeslc", "<email_body=long, >subject_line=title"),
+    Table("hub:aeslc", "<email_body=long, >subject_line=title", stops=True),
     Table("hub:ai2_arc", "id=id, <question=text, <choices=lettered, >answerKey=A|B|C|D"),
     Table("hub:commonsense_qa", "id=id, <question=text, question_concept=name, <choices=lettered, >answerKey=A|B|C|D"),
     Table(
@@ -177,13 +177,14 @@ TABLES = [
         "task_id=row, <text=text, >code=title, test_list=list, test_setup_code=empty, challenge_test_list=empty",
     ),
     Table("hub:competition_math", "<problem=text, level=Level 1|Level 2, type=Algebra|Geometry, >solution=long"),
-    Table("hub:e2e_nlg", "<meaning_representation=title, >human_reference=text"),
+    Table("hub:e2e_nlg", "<meaning_representation=title, >human_reference=text", stops=True),
     Table("hub:common_gen", "concept_set_idx=row, <concepts=list, >target=text"),
     Table("hub:wikipedia", "id=int, url=url, title=name, ~text=long"),
     Table("hub:c4", "~text=long, timestamp=date, url=url"),
     Table(
         "hub:cc_news",
         "title=title, ~text=long, domain=a.example|b.example, date=date, description=text, url=url, image_url=url",
+        stops=True,
     ),
     Table(
         "openai/openai-cookbook examples/data/labelled_transactions.csv",
@@ -270,7 +271,7 @@ TABLES = [
         is_japanese=True,
     ),
     Table("wasabi1018/hitorigoto src/types/FAQData.ts", "id=row, <question=text, >answer=text", is_japanese=True),
-    Table("hub:opus100 (en-ja)", ">translation=pair", is_japanese=True),
+    Table("hub:opus100 (en-ja)", ">translation=pair", is_japanese=True, stops=True),
     Table("hub:paws-x (ja)", "id=row, <sentence1=text, <sentence2=text, >label=2", is_japanese=True),
     Table(
         "hub:snow_simplified_japanese_corpus",
@@ -282,6 +283,7 @@ TABLES = [
         "review_id=id, product_id=id, reviewer_id=id, >stars=5, <review_body=text, <review_title=name, "
         "language=ja|, product_category=book|toy",
         is_japanese=True,
+        stops=True,
     ),
 ]
 EXPORTS = [
@@ -289,6 +291,7 @@ EXPORTS = [
         "AnandkumarMall/IT-Ticket-Resoultion data/tickets.csv",
         "ticket_id=row, <description=title, category=VPN|Email|Access, priority=High|Low, >resolution=title",
         ".csv",
+        stops=True,
     ),
     Table(
         "Aswin-Cheerngodan/Smart-Support-AI data/tickets.csv",
@@ -327,6 +330,7 @@ EXPORTS = [
         "number=id, <short_description=title, <description=text, category=Network|Software, subcategory=VPN|Email, "
         "priority=1|2|3, state=Closed|Resolved, assignment_group=Desk|Database, >close_notes=text, "
         "sys_created_on=date",
+        stops=True,
     ),
     Table(
         "quoted: ServiceNow incidents, few fields",
@@ -498,7 +502,7 @@ SECOND_SAMPLE = [
     ),
     Table("hub:medical_questions_pairs", "dr_id=9, <question_1=text, <question_2=text, >label=2"),
     Table("hub:jfleg", "<sentence=text, >corrections=list", stops=True),
-    Table("hub:code_x_glue_cc_code_refinement", "id=row, <buggy=text, >fixed=text"),
+    Table("hub:code_x_glue_cc_code_refinement", "id=row, <buggy=text, >fixed=text", stops=True),
     Table(
         "hub:esnli",
         "<premise=text, <hypothesis=text, >label=3, explanation_1=text, explanation_2=empty, explanation_3=empty",
@@ -558,6 +562,7 @@ SECOND_SAMPLE = [
         "id=id, tag=meeting|phone call, title=Sales plan|New hire, original_language=en|ja, no=9, "
         "en_speaker=Mr. Sato|Ms. Ito, ja_speaker=佐藤さん|伊藤さん, <en_sentence=text, >ja_sentence=text",
         is_japanese=True,
+        stops=True,
     ),
     Table(
         "quoted: Rakuten reviews",
@@ -675,6 +680,7 @@ THIRD_SAMPLE = [
         "uniqueID=int, drugName=name, condition=Pain|Acne|Insomnia, <review=long, >rating=10, date=date, "
         "usefulCount=int",
         ".csv",
+        stops=True,
     ),
     Table(
         "quoted: multilingual tickets",
@@ -687,6 +693,7 @@ THIRD_SAMPLE = [
         "Type=Adversarial|Non-Adversarial, Category=Law|Health, <Question=text, >Best Answer=text, "
         "Correct Answers=text, Incorrect Answers=text, Source=url",
         ".csv",
+        stops=True,
     ),
     Table(
         "quoted: Tweet Sentiment Extraction",

@@ -4,6 +4,7 @@ split. A written value is never replaced, and `null` counts as written.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -33,7 +34,7 @@ from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.retrieval import Retrieval
 from lmray.data.new_labels import find_new_labels
-from lmray.data.own_split import describe_part, find_group, find_own_split, inspect_held_out
+from lmray.data.own_split import check_ratings, describe_part, find_group, find_own_split, inspect_held_out
 from lmray.data.provenance import read_parents
 from lmray.data.retrieval import (
     MIN_RELEVANCE,
@@ -87,9 +88,12 @@ def choose_data(data: DataSpec, use: RowUse, key: str) -> tuple[DataSpec, list[s
         else:
             chooser.choose_for_examples(marked)
         chooser.check_split()
-    except DataError as error:
+    except UnsureGuessError as error:
+        error.hint = chooser.reword(error.hint or "", error.where)
+        raise
+    except DataError:
         # Reading the data reports a missing or broken source, beside the job's other problems.
-        if isinstance(error, UnsureGuessError) or chooser.has_guessed:
+        if chooser.has_guessed:
             raise
     return chooser.data, chooser.lines
 
@@ -107,6 +111,19 @@ class _DataChooser:
         self.lines_before_split: list[str] | None = None
         """None unless the fraction to hold out was chosen here."""
         self.has_guessed = False
+        self.names_split = "eval" in data.model_fields_set
+        """Whether the user has said how the rows are split. A doubt about the split is then only a warning."""
+
+    def reword(self, hint: str, where: str) -> str:
+        """`hint`, which is about the source or the row `where`, with overrides of this job in place of options."""
+        # An override counts the user's sources, among which a pattern or a folder stands for its files.
+        named = [index for index, one in enumerate(self.written) if where == one or where.startswith(f"{one}:")]
+        patterns = [index for index, one in enumerate(self.written) if not Path(one).is_file()]
+        index = next(iter(named or patterns), 0)
+
+        hint = re.sub(r"(?<=[`' ])data\.train\.\d+\.", f"data.train.{index}.", hint)
+        hint = hint.replace(MAPPING_OPTION, f"'data.train.{index}.mapping=").replace("`--embed`", "`method=embed`")
+        return re.sub(r"(?<=[`' ])data\.(?=train\.|eval\b)", f"{self.key}.", hint)
 
     def follow_own_split(self) -> list[DataSource]:
         """Keeps the rows out of training that a column or the name of their file marks as validation or test data, and
@@ -118,11 +135,13 @@ class _DataChooser:
 
         named = self.data.eval.sources if self.data.eval is not None else ()
         own = find_own_split(others, [source.source for source in named])
+        if own.doubts and not self.names_split:
+            raise own.doubts[0]
+        self.lines += own.notes
         if own.train != others:
             self.data = self.data.model_copy(update={"train": (*selected, *own.train)})
             left_out = "; ".join(map(describe_part, (*own.validation, *own.test)))
             self._note("train", "; ".join(map(describe_part, own.train)), f"held out, and not trained: {left_out}")
-            self.lines += [line for line in own.notes if line.startswith("warning")]
             self._narrow_validation(own.held_out)
         if "eval" in self.data.model_fields_set:
             return []
@@ -163,7 +182,8 @@ class _DataChooser:
 
         if self._is_open("by"):
             mapped = [map_source(source) for source in self.data.train]
-            self._group_by(*find_retrieval_group(mapped, is_reranker=self.use.kind == "rerank"))
+            is_reranker = self.use.kind == "rerank"
+            self._group_by(*find_retrieval_group(mapped, is_reranker=is_reranker, must_be_sure=not self.names_split))
 
     def _keep_positives(self) -> None:
         """Of documents that are judged for a query, an embedder takes only the relevant ones as positives."""
@@ -195,6 +215,11 @@ class _DataChooser:
                 train[index] = one
         self.data = self.data.model_copy(update={"train": tuple(one.source for one in train)})
         self._describe_mappings(given, train)
+        if self.use.kind == "answers" and self.use.follows_marks and not is_labeled and self.data.question is None:
+            for index in real:
+                has_mapping = "mapping" in given[index].model_fields_set
+                lines = check_ratings(train[index], index, named, has_mapping=has_mapping)
+                self.lines += [self.reword(line, given[index].source) for line in lines]
 
         # A validation source without a mapping inherits the one that was chosen for training.
         trained = [source.mapping for source in given]
@@ -204,7 +229,8 @@ class _DataChooser:
 
         if real and self._is_open("by"):
             read = [column for one in train for column in find_roles(one.mapping, one.rows)]
-            self._group_by(*find_group([train[index].source for index in real], read))
+            sources = [train[index].source for index in real]
+            self._group_by(*find_group(sources, read, must_be_sure=not self.names_split))
         if not self._is_open("stratify"):
             return
         if is_labeled or self.data.question is not None or _answers_are_labels([train[index] for index in real]):
@@ -255,20 +281,13 @@ class _DataChooser:
         return GuessedSource(source.model_copy(update={"mapping": mapping}), mapping, rows)
 
     def _guess(self, source: DataSource) -> GuessedSource:
-        # An override counts the user's sources, among which a pattern or a folder stands for its files.
-        patterns = [index for index, one in enumerate(self.written) if not Path(one).is_file()]
-        index = self.written.index(source.source) if source.source in self.written else next(iter(patterns), 0)
         options = source.model_dump(include=READER_FIELDS)
         takes_images = has_images(source.source, **options) and self.use.takes_images()
-        override = f"'{self.key}.train.{index}.mapping="
-        try:
-            guessed = inspect_source(source.source, takes_images=takes_images, filter=source.filter, **options)
-        except UnsureGuessError as error:
-            error.hint = (error.hint or "").replace(MAPPING_OPTION, override).replace("`--embed`", "`method=embed`")
-            raise
-
-        if guessed.warning and guessed.source.mapping is not None:
-            self.lines.append(f"warning    {guessed.warning.replace(MAPPING_OPTION, override)}")
+        guessed = inspect_source(
+            source.source, takes_images=takes_images, decides=self.use.decides, filter=source.filter, **options
+        )
+        if guessed.warning:
+            self.lines.append(f"assumed    {source.source}: {guessed.warning}; a `mapping` names other columns")
         return guessed
 
     def _describe_mappings(self, given: Sequence[DataSource], train: Sequence[GuessedSource]) -> None:
@@ -302,11 +321,14 @@ class _DataChooser:
             self._note("eval", "; ".join(map(describe_part, sources)), "these rows are marked as held out")
 
     def _hold_out(self) -> None:
-        """Holds out a fraction of the real rows, if the job has no validation set yet and leaves that open."""
-        if not self.use.splits or "eval" in self.data.model_fields_set:
+        """Holds out a fraction of the real rows, if the job has no validation set yet and leaves its size open."""
+        written = self.data.eval
+        lacks_size = written is not None and written.model_fields_set.isdisjoint(("split", "sources"))
+        if not self.use.splits or ("eval" in self.data.model_fields_set and not lacks_size):
             return
 
-        examples = self._read(self.data.model_copy(update={"train_fraction": 1.0}))  # all fractions share the split
+        whole = self.data.model_copy(update={"train_fraction": 1.0, "eval": None})  # all fractions share the split
+        examples = self._read(whole)
         num_unsampled = sum(sample["rows"] - sample["sampled"] for sample in examples.samples)
         count = len(examples.train) + num_unsampled - examples.findings.get("generated", 0)
         split = choose_eval_split(count)
@@ -315,8 +337,9 @@ class _DataChooser:
             self._note("eval", "null", f"{count} real row(s) are too few to hold any out")
             return
 
-        self.data = self.data.model_copy(update={"eval": EvalData(split=split)})
-        self.lines_before_split = list(self.lines)
+        self.data = self.data.model_copy(update={"eval": (written or EvalData()).model_copy(update={"split": split})})
+        if written is None:
+            self.lines_before_split = list(self.lines)
         self._note("eval", f"{split:g}", f"this fraction of {count} rows; a row keeps its side when the data grows")
 
     def check_split(self) -> None:
@@ -352,7 +375,7 @@ class _DataChooser:
 
     def _group_by(self, column: str | None, notes: Sequence[str]) -> None:
         if column is None:
-            self.lines += [note.replace("`data.", f"`{self.key}.") for note in notes]
+            self.lines += [self.reword(note, "") for note in notes]
         else:
             self._change_split("by", column, "rows with one value of this column stay on one side")
 
@@ -386,10 +409,12 @@ def has_labels(data: DataSpec) -> bool:
             if mapping is not None and not (isinstance(mapping, Retrieval) and mapping.document is None):
                 return False
 
-    with suppress(DataError):  # the reader of queries and documents then names the columns that it needs
+    try:
         chosen, _ = choose_data(data, RowUse("answers", decides=True, needs_decisions=True), "data")
-        return all(isinstance(source.mapping, Decision) for source in chosen.train)
-    return False
+    except DataError as error:
+        # If a decision is among the readings, the user must choose. Else the reader of queries names what it needs.
+        return isinstance(error, UnsureGuessError) and "name: decision" in (error.hint or "")
+    return all(isinstance(source.mapping, Decision) for source in chosen.train)
 
 
 def fits_rows(data: DataSpec) -> bool:

@@ -1,8 +1,7 @@
 """Gives the columns of a table their roles: what a model is given, and what it learns to write.
 
-A column's cells say which roles it could have, and its name chooses among those. Where the names decide and the cells
-do not contradict them, a column that is passed over gets a warning. Any other step that could as well have chosen
-otherwise records a doubt and goes on, so that there is always a mapping for the user to check.
+A column's cells say which roles it could have, and its name chooses among those. A step that could as well have chosen
+another answer records a doubt and goes on, so that there is always a mapping for the user to check.
 """
 
 from __future__ import annotations
@@ -182,7 +181,8 @@ def _find_plain_text(table: Table) -> Mapping:
     for column in table.free:
         is_property = column.kind == "label" and column.meaning == "property" and column.num_distinct > 1
         if _may_be_missed_answer(column, text) or is_property or (column.kind == "text" and len(table.free) == 1):
-            table.warnings.append(f"`{text.name}` is trained as plain text, without `{column.name}`")
+            table.rivals.append(column)
+            table.doubts.append(f"`{text.name}` may be plain text, or `{column.name}` may be its answer")
     return Text(column=text.name)
 
 

@@ -46,7 +46,7 @@ SETTINGS = ("instructions", "separator", "use")
 
 
 class UnsureGuessError(DataError):
-    """The columns of a source have several readings."""
+    """The columns, the labels or the marks of a source have several readings."""
 
 
 def read_head(source: str, mapping: Mapping | None = None, **options: Any) -> tuple[OpenedSource, list[DataRow]]:
@@ -217,6 +217,8 @@ def format_option(mapping: Mapping) -> str:
     if isinstance(mapping, Columns):
         fields = mapping.model_dump(mode="json", include={"prompt", "completion"}) | fields
         fields.pop("name", None)
+    elif isinstance(mapping, Decision):
+        fields = {name: value for name, value in fields.items() if name in ("name", *mapping.model_fields_set)}
     return f"--mapping {shlex.quote(to_inline_yaml(fields))}"
 
 
@@ -254,6 +256,7 @@ class GuessedSource:
     rows: Sequence[DataRow]
     """Its first rows."""
     warning: str | None = None
+    """What the guess has assumed."""
 
     def with_mapping(self, mapping: Mapping) -> GuessedSource:
         if mapping == self.mapping:
@@ -266,12 +269,13 @@ def inspect_source(
     *,
     mapping: Mapping | None = None,
     takes_images: bool = False,
+    decides: bool = False,
     filter: RowFilter | None = None,
     **options: Any,
 ) -> GuessedSource:
     """`source`, read by the user's `mapping` or else by a guess. If the model `takes_images`, a column may hold images.
-    `filter` and `options` are the source's fields. Raises DataError if there is nothing to train on, or the guess is
-    not certain."""
+    If the job `decides`, an error suggests the mapping `decision` for labels. `filter` and `options` are the source's
+    fields. Raises DataError if there is nothing to train on, or the guess is not certain."""
     opened, head = read_head(source, mapping, **options, split="train")
     rows = take_sample(FilteredRows(chain(head, opened.rows), filter, source, lambda error: None))
     head = rows[:HEAD_ROWS] or head
@@ -286,9 +290,9 @@ def inspect_source(
 
     if image is not None and mapping is None and isinstance(chosen, Text):  # captions
         chosen = Columns(completion=chosen.column)
-        guess = replace(guess, warning=None)
+        guess = replace(guess, doubt=None, warning=None)
     if guess.doubt is not None:
-        hint = "; ".join([*opened.notes, _suggest_mappings(chosen, guess)])
+        hint = "; ".join([*opened.notes, _suggest_mappings(chosen, guess, decides=decides)])
         allowed = "a `prompt`, which may be a list of columns, and a `completion`; `COLUMN.FIELD` is a nested field"
         raise UnsureGuessError(head[0].where, describe_doubt(guess), allowed=allowed, hint=hint)
 
@@ -297,21 +301,26 @@ def inspect_source(
     is_detected = guess.is_detected and chosen is guess.mapping
     if image is not None and isinstance(chosen, ChatMapping) and chosen.image is None:
         chosen = chosen.model_copy(update={"image": image})
-    editable = Columns(prompt=chosen.column, completion=PLACEHOLDER) if isinstance(chosen, Text) else chosen
-    warning = guess.warning and f"{guess.warning}; to change that, edit and add `{format_option(editable)}`"
-    data_source = DataSource(source=source, mapping=None if is_detected else chosen, filter=filter, **options)
-    return GuessedSource(data_source, chosen, rows, warning)
+    data_source = DataSource(source=source, mapping=None if is_detected else chosen, **options)
+    if filter is not None:  # a written `filter: null` has a meaning of its own
+        data_source = data_source.model_copy(update={"filter": filter})
+    return GuessedSource(data_source, chosen, rows, guess.warning)
 
 
-def _suggest_mappings(mapping: Mapping, guess: Guess) -> str:
+def _suggest_mappings(mapping: Mapping, guess: Guess, *, decides: bool) -> str:
     columns = guess.columns
-    option = format_option(mapping)
+    labels = [column.name for column in columns if decides and column.kind == "label"]
+    option = format_option(_decide_on(mapping, labels))
     hint = f"{'complete' if PLACEHOLDER in option else 'check'} and add `{option}`"
-    if len(guess.rivals) > 1:
-        hint += f"; the answer may also be in {', '.join(f'`{name}`' for name in guess.rivals)}"
+
+    rivals = list(dict.fromkeys(guess.rivals))
+    if rivals and (other := _swap_answer(mapping, rivals[0])):
+        hint += f"; if `{rivals.pop(0)}` is the answer, add `{format_option(_decide_on(other, labels))}` instead"
+    if rivals:
+        hint += f"; the answer may also be in {', '.join(f'`{name}`' for name in rivals)}"
     if ratings := list(filter(is_rating, columns)):
         unrated = assign_roles([column for column in columns if column not in ratings])
-        if isinstance(unrated.mapping, Columns) and not unrated.doubt and unrated.mapping != mapping:
+        if isinstance(unrated.mapping, Columns) and not unrated.doubt and format_option(unrated.mapping) not in hint:
             hint += f"; if `{ratings[0].name}` only rates the answers, add `{format_option(unrated.mapping)}` instead"
     texts = [column for column in columns if column.kind == "text"]
     if any(column.has_word("positive negative neg") for column in columns if column.kind in ("text", "JSON")):
@@ -320,6 +329,23 @@ def _suggest_mappings(mapping: Mapping, guess: Guess) -> str:
         return hint
     longest = max(texts, key=lambda column: column.width)
     return f"{hint}; for plain text without answers, `{format_option(Text(column=longest.name))}`"
+
+
+def _swap_answer(mapping: Mapping, answer: str) -> Columns | None:
+    """`mapping` with the column `answer` as its completion. None if it reads more than a prompt and a completion."""
+    if isinstance(mapping, Text):
+        return Columns(prompt=mapping.column, completion=answer)
+    if not isinstance(mapping, Columns) or mapping.choices is not None or mapping.completion == answer:
+        return None
+    inputs = tuple(name for name in mapping.input_columns if name != answer) or (mapping.completion,)
+    return mapping.model_copy(update={"prompt": inputs if len(inputs) > 1 else inputs[0], "completion": answer})
+
+
+def _decide_on(mapping: Mapping, labels: Collection[str]) -> Mapping:
+    """`mapping` as a decision, if its completion is one of the columns `labels`. The plan adds the choices."""
+    if not isinstance(mapping, Columns) or mapping.completion not in labels or mapping.system or mapping.choices:
+        return mapping
+    return Decision(input=mapping.prompt, label=mapping.completion)
 
 
 def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> PromptSource:

@@ -8,12 +8,13 @@ from collections.abc import Sequence
 from lmray.config.writer import to_inline_yaml
 from lmray.data.cells import find_turns
 from lmray.data.fields import get_field
-from lmray.data.guess import GuessedSource, find_example
+from lmray.data.guess import GuessedSource, UnsureGuessError, find_example, format_option
 from lmray.data.labels import LabelColumn, read_labels
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
 from lmray.data.question import MAX_CHOICES
 from lmray.data.spec import DataSource
+from lmray.data.spellings import quote_labels
 from lmray.errors import DataError
 
 
@@ -22,7 +23,7 @@ def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[li
     with a few labels get the mapping `decision`. What the user's own mapping sets is kept.
 
     Raises:
-        DataError: The job decides, and there are more labels than a decision takes.
+        DataError: The job decides, and there are more labels than a decision takes, or a label may mean none.
     """
     columns = [column for column in map(_find_answer_column, sources) if column is not None]
     if len(columns) < len(sources):
@@ -32,6 +33,8 @@ def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[li
     decides = decides and all(map(_may_decide, sources))
     if decides and labels.num_too_many:
         raise _refuse_many_labels(sources[0], columns[0], labels.num_too_many)
+    if decides and labels.placeholders:
+        raise _refuse_placeholders(sources[0], columns[0], labels)
 
     labeled = []
     for source, column in zip(sources, columns, strict=True):
@@ -73,6 +76,22 @@ def _refuse_many_labels(source: GuessedSource, column: str, count: int) -> DataE
     )
     found = f"column `{column}` has {count} labels"
     return DataError(source.source.source, found, allowed=f"up to {MAX_CHOICES} for a decision", hint=hint)
+
+
+def _refuse_placeholders(source: GuessedSource, column: str, labels: LabelColumn) -> UnsureGuessError:
+    mapping = source.mapping
+    assert isinstance(mapping, Columns)
+    kept = labels.to_decision(mapping.prompt, column)
+
+    rename = labels.rename or {}
+    spellings = [cell for cell, label in rename.items() if label in labels.placeholders]
+    rename = rename | dict.fromkeys([*labels.placeholders, *spellings])
+    choices = tuple(choice for choice in labels.choices if choice not in labels.placeholders)
+    dropped = kept.model_copy(update={"choices": choices, "rename": rename})
+
+    found = f"{quote_labels(labels.placeholders)} in column `{column}` may be a label, or mean that a row has none"
+    hint = f"to drop those rows, add `{format_option(dropped)}`; to train on them, add `{format_option(kept)}`"
+    return UnsureGuessError(source.source.source, found, hint=hint)
 
 
 def _find_answer_column(source: GuessedSource) -> str | None:

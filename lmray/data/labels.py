@@ -56,6 +56,8 @@ class LabelColumn:
     """Whether cells hold several labels."""
     num_too_many: int = 0
     """The number of labels, if there are more than a decision takes."""
+    placeholders: tuple[str, ...] = ()
+    """The choices that may as well mean that a row has no label, such as `N/A`."""
     unlabelled: tuple[str, ...] = ()
     """The sources whose validation or test files have no labels."""
 
@@ -147,10 +149,11 @@ def _judge(parts: Sequence[Counter[str]], column: str) -> LabelColumn:
         if 2 * len(others) >= len(labels):
             return LabelColumn()
         note = f"column `{column}` has labels, but also {quote_labels(others)}, so the model writes its cells as text"
-        return LabelColumn(notes=(f"warning    {note}",))
+        return LabelColumn(notes=(f"labels     {note}",))
 
     notes = [*_describe_merges(spellings, column), *_describe_missing(counts, rename, column)]
-    return LabelColumn(_list_choices(labels), rename or None, tuple(notes))
+    placeholders = tuple(label for label in sorted(labels) if fold_label(label) in PLACEHOLDERS)
+    return LabelColumn(_list_choices(labels), rename or None, tuple(notes), placeholders=placeholders)
 
 
 def _judge_classes(counts: Counter[str], column: str, declared: Sequence[Sequence[str]]) -> LabelColumn:
@@ -268,7 +271,7 @@ def _list_choices(labels: Counter[str]) -> tuple[Choice, ...]:
 
 def _describe_several(cell: str, column: str) -> str:
     found = f"column `{column}` has several labels in a cell, such as {quote_labels([cell])}"
-    return f"warning    {found}; a decision has one label, so the model writes them as text"
+    return f"labels     {found}; a decision has one label, so the model writes them as text"
 
 
 def _describe_merges(spellings: Mapping[str, str], column: str) -> list[str]:
@@ -276,7 +279,7 @@ def _describe_merges(spellings: Mapping[str, str], column: str) -> list[str]:
         return []
     targets = dict.fromkeys(spellings.values())
     found = f"column `{column}` has other spellings of {quote_labels(targets)}: {quote_labels(spellings)}"
-    return [f"warning    {found}; the mapping's `rename` merges them"]
+    return [f"labels     {found}; the mapping's `rename` merges them"]
 
 
 def _describe_missing(counts: Counter[str], rename: Mapping[str, str | None], column: str) -> list[str]:
@@ -284,13 +287,12 @@ def _describe_missing(counts: Counter[str], rename: Mapping[str, str | None], co
     notes = []
     if num_dropped := sum(count for cell, count in counts.items() if rename.get(cell, cell) is None):
         found = f"{num_dropped} rows have -1 in column `{column}`, which means no label on the Hub, and are not used"
-        notes.append(f"warning    {found}; if it is a label, move it from the mapping's `rename` to its `choices`")
+        notes.append(f"labels     {found}; if it is a label, move it from the mapping's `rename` to its `choices`")
 
     for cell in sorted(counts.keys() - rename.keys()):
         if fold_label(cell) in (*PLACEHOLDERS, NO_LABEL):
-            kind = "labels " if fold_label(cell) == NO_LABEL else "warning"
             found = f"{quote_labels([cell])} is read as a label, in {counts[cell]} rows"
             notes.append(
-                f"{kind}    {found}; if it means no label, drop those with `rename: {{{json.dumps(cell)}: null}}`"
+                f"labels     {found}; if it means no label, drop those with `rename: {{{json.dumps(cell)}: null}}`"
             )
     return notes

@@ -17,7 +17,15 @@ from lmray.config.writer import to_inline_yaml
 from lmray.data.base import DataRow, Mapping
 from lmray.data.column_kinds import Column, list_columns
 from lmray.data.fields import has_field, list_parents
-from lmray.data.guess import GuessedSource, find_example, find_roles, take_sample, try_detect
+from lmray.data.guess import (
+    GuessedSource,
+    UnsureGuessError,
+    find_example,
+    find_roles,
+    format_option,
+    take_sample,
+    try_detect,
+)
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.text import Text
 from lmray.data.readers.downloads import download, is_url
@@ -55,6 +63,8 @@ class OwnSplit:
     test: list[DataSource] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     """Lines for the summary of a new job."""
+    doubts: list[UnsureGuessError] = field(default_factory=list)
+    """The columns that may mark held-out rows by other names. Each has a warning among the notes too."""
 
     @property
     def held_out(self) -> list[DataSource]:
@@ -244,7 +254,9 @@ def _divide_rows(source: DataSource, own: OwnSplit, *, must_train: bool) -> None
     column = next((one for one in counts if marks_split(one, set(counts[one]))), None)
     if column is None:
         own.train.append(source)
-        own.notes += _describe_unknown_split(source, len(own.train) - 1, counts)
+        if doubt := _find_unknown_split(source, len(own.train) - 1, counts):
+            own.doubts.append(doubt)
+            own.notes.append(describe_as_warning(doubt))
         return
 
     values: dict[str | None, list[str]] = {}
@@ -259,7 +271,7 @@ def _divide_rows(source: DataSource, own: OwnSplit, *, must_train: bool) -> None
     if unknown := values.pop(None, None):
         num_rows = sum(counts[column][text] for text in unknown)
         found = f"has {quote_labels(unknown)} in {num_rows} rows, which names no split, so they are not used"
-        own.notes.append(f"warning    {where} {found}; to train on them, add that to the source's `filter`")
+        own.notes.append(f"split      {where} {found}; to train on them, add that to the source's `filter`")
     if has_split_files(source):  # as validation data, the folder would give other files
         own.notes.append(f"split      {where}: only the rows marked for training are read")
         values = {"train": values["train"]}
@@ -298,15 +310,21 @@ def _count_values(source: DataSource, columns: Sequence[Column]) -> dict[Column,
     return counts
 
 
-def _describe_unknown_split(source: DataSource, index: int, counts: dict[Column, Counter[str]]) -> list[str]:
-    """A warning for a column that is called `split` or `fold`, but whose values do not say which rows are trained."""
+def _find_unknown_split(source: DataSource, index: int, counts: dict[Column, Counter[str]]) -> UnsureGuessError | None:
+    """The doubt about a column that is called `split` or `fold`, but whose values do not say which rows are trained."""
     for column, values in counts.items():
         if column.has_word("split fold") and len(values) > 1 and not all(read_split(column, one) for one in values):
             found = f"column `{column.name}` has {quote_labels(sorted(values))}, which name no splits"
-            example = _format_overrides([f"data.train.{index}.filter"], {column.name: values.most_common(1)[0][0]})
-            hint = f"to keep some rows, add a filter like {example}"
-            return [f"warning    {source.source}: {found}, so any row may be trained; {hint}"]
-    return []
+            keys = [f"data.train.{index}.filter"]
+            example = _format_overrides(keys, {column.name: values.most_common(1)[0][0]})
+            hint = f"to keep some rows, add a filter like {example}; to keep all, add {_format_overrides(keys, None)}"
+            return UnsureGuessError(source.source, f"{found}, so any row may be trained", hint=hint)
+    return None
+
+
+def describe_as_warning(doubt: UnsureGuessError) -> str:
+    """The line of a job that goes on in spite of `doubt`, because its written values suggest one of the readings."""
+    return f"warning    {doubt.where}: {doubt.found}; {doubt.hint}"
 
 
 def _format_overrides(keys: Sequence[str], value: object) -> str:
@@ -314,12 +332,15 @@ def _format_overrides(keys: Sequence[str], value: object) -> str:
     return f"`{shlex.join(f'{key}={to_inline_yaml(value)}' for key in keys)}`"
 
 
-def find_group(sources: Sequence[DataSource], read: Collection[str]) -> tuple[str | None, list[str]]:
+def find_group(
+    sources: Sequence[DataSource], read: Collection[str], *, must_be_sure: bool = False
+) -> tuple[str | None, list[str]]:
     """Returns the column that names the conversation or the document of each row, if any, and lines for the summary.
 
     Args:
         sources: The training sources. A split can be grouped only by a column that all of them have.
         read: The columns that their mappings read.
+        must_be_sure: Raise UnsureGuessError, in place of a warning, for groups by which no good split is possible.
     """
     candidates = [list_columns(take_sample(open_rows(source, "train").rows)) for source in sources]
     names = [one.name for columns in candidates for one in columns if one.name not in read and may_be_group(one)]
@@ -336,7 +357,7 @@ def find_group(sources: Sequence[DataSource], read: Collection[str]) -> tuple[st
                 ids[read_value(row, name)] += 1
 
     # The largest groups come first: a document holds its passages.
-    notes = []
+    doubts = []
     for name in sorted(counts, key=lambda name: len(counts[name])):
         ids = counts[name]
         num_alone = ids.pop("", 0)
@@ -349,9 +370,14 @@ def find_group(sources: Sequence[DataSource], read: Collection[str]) -> tuple[st
             problem = f"its {len(ids)} groups are too few or too uneven to split by"
         else:
             return name, [f"split      column `{name}` has {len(ids)} groups, whose rows stay on one side"]
-        hint = f"{_format_overrides(['data.eval.by'], name)} keeps them together"
-        notes.append(f"warning    rows with one `{name}` may be in training and in validation: {problem}; {hint}")
-    return None, notes
+        together = _format_overrides(["data.eval.by"], name)
+        hint = f"{together} keeps them together, and {_format_overrides(['data.eval.by'], None)} lets them part"
+        found = f"rows with one `{name}` may be in training and in validation: {problem}"
+        doubts.append(UnsureGuessError("data.eval", found, hint=hint))
+
+    if doubts and must_be_sure:
+        raise doubts[0]
+    return None, list(map(describe_as_warning, doubts))
 
 
 def describe_date_notations(sources: Sequence[GuessedSource]) -> list[str]:
@@ -383,9 +409,21 @@ def find_ratings(mapping: Mapping, rows: Sequence[DataRow], used: Iterable[str] 
     return list(filter(is_rating, unread))
 
 
-def describe_ratings(guessed: GuessedSource, index: int, validation: Sequence[DataSource] = ()) -> list[str]:
-    """A warning if columns rate the written answers of the training source at `index`, with a filter to paste. The
-    filter also applies to the `validation` sources that have its column."""
+def check_ratings(
+    guessed: GuessedSource, index: int, validation: Sequence[DataSource] = (), *, has_mapping: bool
+) -> list[str]:
+    """Returns a warning if columns rate the written answers of a training source, with a filter to paste.
+
+    Args:
+        index: The source's position in `data.train`.
+        validation: The job's written validation sources. The filter also applies to those that have its column.
+        has_mapping: Whether the user has said which columns count.
+
+    Raises:
+        UnsureGuessError: In place of the warning, if the user has not said so.
+    """
+    if guessed.source.filter is None and "filter" in guessed.source.model_fields_set:
+        return []
     ratings = find_ratings(guessed.mapping, guessed.rows, guessed.source.filter or ())
     if not ratings or any(Column(name, ()).has_word(RATING_WORDS) for name in guessed.source.filter or ()):
         return []
@@ -395,7 +433,6 @@ def describe_ratings(guessed: GuessedSource, index: int, validation: Sequence[Da
     for position, source in enumerate(validation):  # a wrong answer is no reference either
         if any(has_field(row.value, column.name) for row in islice(open_rows(source, "validation").rows, 1)):
             keys.append(f"data.eval.sources.{position}.filter")
-    found = f"{names} may rate the answers, but every row is trained, however it is rated"
     texts = sorted(set(column.texts), key=str.casefold)
     condition = _suggest_condition(column, texts)
     if condition is None:
@@ -404,7 +441,12 @@ def describe_ratings(guessed: GuessedSource, index: int, validation: Sequence[Da
         hint = f"`{column.name}` has {values}: put the good ones in place of {GOOD_VALUES} in {override}"
     else:
         hint = f"to keep only the good rows, check and add {_format_overrides(keys, {column.name: condition})}"
-    return [f"warning    {guessed.source.source}: {found}; {hint}"]
+
+    where = guessed.source.source
+    if has_mapping:
+        return [f"warning    {where}: {names} may rate the answers, but every row is trained; {hint}"]
+    hint += f"; to train on every row, name the columns with `{format_option(guessed.mapping)}`"
+    raise UnsureGuessError(where, f"{names} may rate the answers, so some rows may be bad examples", hint=hint)
 
 
 def _suggest_condition(column: Column, texts: Sequence[str]) -> object:

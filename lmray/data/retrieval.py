@@ -72,14 +72,17 @@ def map_source(source: DataSource, *, used: Collection[str] = ()) -> DataSource:
     return source.model_copy(update={"mapping": mapping})
 
 
-def find_retrieval_group(sources: Sequence[DataSource], *, is_reranker: bool) -> tuple[str | None, list[str]]:
+def find_retrieval_group(
+    sources: Sequence[DataSource], *, is_reranker: bool, must_be_sure: bool = False
+) -> tuple[str | None, list[str]]:
     """`find_group` for the `sources` of an embedder or a reranker, which have their mappings."""
     mappings = [source.mapping for source in sources if isinstance(source.mapping, Retrieval)]
 
     # Where documents are judged for a query, a group of one document would tie all its queries together.
     if is_reranker or any(mapping.label for mapping in mappings):
         return None, []
-    return find_group(sources, [column for mapping in mappings for column in list_roles(mapping)])
+    read = [column for mapping in mappings for column in list_roles(mapping)]
+    return find_group(sources, read, must_be_sure=must_be_sure)
 
 
 def _is_beir_folder(source: DataSource) -> bool:

@@ -79,6 +79,8 @@ class DataSource(ShortSection):
 
 
 Sources = Annotated[tuple[DataSource, ...], OneOrMore()]
+OPEN_SPLIT = 0.1
+"""Stands in for an unwritten `split` until the plan has counted the rows."""
 
 
 class EvalData(ShortSection):
@@ -92,7 +94,8 @@ class EvalData(ShortSection):
     )
 
     split: Annotated[float, Field(gt=0.0, lt=1.0)] | None = None
-    """Fraction of the training rows held out as the validation set. Mutually exclusive with `sources`."""
+    """Fraction of the training rows held out as the validation set. Mutually exclusive with `sources`. Default: by the
+    number of rows."""
     by: str | None = None
     """Column to group the split by: rows with the same value stay in the same set. Default: a column that is
     named like the id of a conversation or a document, if there is one; for a reranker, the query."""
@@ -113,6 +116,8 @@ class EvalData(ShortSection):
 
     @model_validator(mode="after")
     def _check_split(self):
+        if self.model_fields_set.isdisjoint(("split", "sources")):
+            object.__setattr__(self, "split", OPEN_SPLIT)
         if (self.split is None) == (not self.sources):
             raise ValueError("needs either `split` or `sources`; hint: `eval: 0.1` holds out a tenth")
         if self.by_prompt and (self.by is not None or self.split is None):

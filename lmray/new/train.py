@@ -31,9 +31,9 @@ from lmray.data.images.reader import has_image_processor
 from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.preference import Preference
 from lmray.data.own_split import (
+    check_ratings,
     describe_date_notations,
     describe_part,
-    describe_ratings,
     find_group,
     find_own_split,
     inspect_held_out,
@@ -166,7 +166,7 @@ def read_draft(
     folders = [] if eval else [one for one in specs if has_split_files(one) and one.source not in labels.unlabelled]
     validation = [*(folder.model_copy(update={"filter": None}) for folder in folders), *held_out]
     by = None
-    if not validation:
+    if not validation and not any(override.startswith("data.eval.by=") for override in overrides):
         read = [column for one in labeled for column in find_roles(one.mapping, one.rows)]
         by, group_notes = find_group(specs, read)
         own.notes += group_notes
@@ -179,7 +179,10 @@ def read_draft(
     notes += [*describe_date_notations([*shown, *candidates]), *describe_skipped(examples)]
     notes += [*_describe_held_out(candidates, held_out), *_describe_decision(labeled[0]), *labels.notes]
     if not labels.choices and data.question is None:
-        notes += [note for index, one in enumerate(labeled) for note in describe_ratings(one, index, validation)]
+        for index, one in enumerate(labeled):
+            is_overridden = any(override.startswith(f"data.train.{index}.mapping") for override in overrides)
+            has_mapping = is_overridden or options.get("mapping") is not None
+            notes += check_ratings(replace(one, source=specs[index]), index, validation, has_mapping=has_mapping)
 
     return DataDraft(specs, examples, tuple(validation), tuple(notes))
 
@@ -250,7 +253,7 @@ def _describe_sources(sources: Sequence[GuessedSource], examples: DatasetSplits,
         if len(columns) > MAX_SHOWN_COLUMNS:
             yield f"           and {len(columns) - MAX_SHOWN_COLUMNS} more columns"
         if source.warning:
-            yield f"warning    {source.warning}"
+            yield f"assumed    {source.warning}; `--mapping` names other columns"
         yield from _describe_whole_floats(source)
     for note in examples.findings.get("left_out", ()):
         yield f"unused     {note}"

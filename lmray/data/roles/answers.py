@@ -8,10 +8,10 @@ from lmray.data.column_kinds import GUESS_ROWS, MIN_PROSE_WIDTH, MIN_SHARE, Colu
 from lmray.data.column_names import (
     COMPLETION_WORDS,
     LANGUAGE_WORDS,
-    find_by_name,
     find_meaning,
 )
 from lmray.data.retrieval_cells import parse_labels
+from lmray.data.roles.marks import is_rating
 from lmray.data.roles.table import (
     INPUT_MEANINGS,
     MIN_DOCUMENT_WIDTH,
@@ -61,7 +61,7 @@ def take_answer(table: Table) -> Column | None:
     for other in found:
         is_action = other.has_word("resolution") and answer.words == ["answer"] and answer.is_prose
         if other not in alike and not is_action and not is_version_of(other, answer):
-            table.add_rival(other, answer, is_likely=not _is_better_named(first, other))
+            table.add_rival(other, answer)
         if answer.meaning == "rating" and other.has_word("summary"):
             table.judged.append(other)
         table.take(other)
@@ -130,19 +130,6 @@ def _overrules(table: Table, column: Column, named: Column) -> bool:
     return column.has_word("solution") and column.is_prose and not named.is_prose and column not in later
 
 
-def _is_better_named(answer: Column, other: Column) -> bool:
-    """Whether the names alone say that `answer` is the answer, and `other` is not."""
-    if answer.words in (["rating"], ["star"], ["stars"]):
-        return other.meaning is None or other.has_word(OWNER_WORDS)
-    rank = answer.rank(COMPLETION_WORDS)
-    other_rank = other.rank(COMPLETION_WORDS)
-    if rank is None:
-        return False
-    if rank == other_rank:  # `answer` beside `answer_en`, unlike `response_a` beside `response_b`
-        return answer.name.casefold() in other.name.casefold()
-    return other_rank is None or rank < other_rank
-
-
 def select_answer(table: Table, answer: Column) -> Column:
     """The field with the answer, where a cell lists accepted answers as SQuAD's do; else the whole cell."""
     if answer.kind != "JSON":
@@ -178,22 +165,24 @@ def _list_answers(table: Table) -> list[Column]:
     others = [column for column in table.free if column not in answers and _may_be_rival(column, first)]
     for column in others:
         if _is_likely_rival(column, first):
-            table.add_rival(first, column, is_likely=True)
+            table.add_rival(first, column)
             for answer in answers:
                 table.take(answer)
             if first.has_word("target") or (first.kind == "text" and not column.has_word("decision")):
                 table.judged += answers
             return [column]
 
-    # An FAQ files its rows under categories, which is too usual for a warning.
+    # An FAQ files its rows under categories, which is too usual for a doubt.
     has_question = any(column.meaning == "question" for column in table.free)
     is_weak = first.rank(COMPLETION_WORDS) is None or (first.repeats and not has_question)
     for column in others:
+        if is_rating(column):  # the job then asks which ratings are good
+            continue
         is_class = _has_class_indices(column) or (column.meaning == "class" and is_weak)
         if is_class or column.has_word("label is correct decision") or column.meaning == "rating":
-            table.add_rival(column, first, is_likely=False)
+            table.add_rival(column, first)
         elif column.meaning != "class" and all(_VERDICT.fullmatch(text) for text in column.texts if text):
-            table.warnings.append(f"`{column.name}` may mark bad answers, but every row is trained")
+            table.doubts.append(f"`{column.name}` may mark bad answers")
     return answers
 
 
@@ -211,7 +200,16 @@ def _list_translations(table: Table) -> list[Column]:
         return []
     if any(column.kind == "label" and _holds_verdicts(column) for column in table.free):
         return []
-    return _assume_answer(table, texts[1])
+    return _doubt_direction(table, texts[0], texts[1])
+
+
+def _doubt_direction(table: Table, first: Column, second: Column) -> list[Column]:
+    """Either of two texts can be written from the other, unless one is called a question."""
+    if first.meaning == "question":
+        return _assume_answer(table, second)
+    table.rivals.append(first)
+    table.doubts.append(f"no name says whether `{second.name}` or `{first.name}` is the answer")
+    return [second]
 
 
 def _assume_answer(table: Table, column: Column) -> list[Column]:
@@ -232,11 +230,7 @@ def _drop_statuses(table: Table, answers: list[Column]) -> list[Column]:
         is_measure = column.kind in ("date", "number") or (column.is_numeric and column.num_distinct > 2)
         may_be_asked = has_question and column.is_numeric
         if column.is_prose or (not kept and (may_be_asked or not is_measure)):
-            is_called_answer = find_by_name([column.name], COMPLETION_WORDS) is not None
-            has_class = any(label.meaning == "class" for label in labels)
-            is_likely = not kept and (column.is_prose or may_be_asked or is_called_answer or not has_class)
-            remarks = table.doubts if is_likely else table.warnings
-            remarks.append(f"`{column.name}` may be the answer, or may only say how a row was handled")
+            table.doubts.append(f"`{column.name}` may be the answer, or may only say how a row was handled")
             table.rivals.append(column)
         if kept or labels:
             table.take(column)
@@ -252,7 +246,7 @@ def _list_named_targets(table: Table) -> list[Column]:
         for column in classes:  # `human_label` is a second opinion
             has_same_labels = column.kind == "label" and set(column.texts) == set(plain[0].texts)
             if has_same_labels and column not in found and not _is_correction(column, plain[0]):
-                table.add_rival(column, plain[0], is_likely=False)
+                table.add_rival(column, plain[0])
         return found
 
     texts = [column for column in table.free if column.kind in ("text", "JSON") or is_named_input(column)]
@@ -355,7 +349,7 @@ def _list_second_texts(table: Table) -> list[Column]:
     second = max(others, key=lambda column: column.width)
     has_labels = any(column.kind == "label" and column not in texts for column in table.free)
     if len(others) == 1 and first is texts[0] and _may_follow(second, first, has_labels=has_labels):
-        return _assume_answer(table, second)
+        return _doubt_direction(table, first, second)
 
     table.doubts.append("no column is known to hold the answer")
     table.rivals += [column for column in others if column is not second]

@@ -78,7 +78,7 @@ def take_inputs(table: Table, answer: Column) -> list[Column]:
     if answer.meaning in ("class", "attribute") and any(column.meaning == "question" for column in inputs):
         for column in table.free:
             if column.is_prose and column.meaning in ("remark", "body") and not answer.has_word("label"):
-                table.add_rival(column, answer, is_likely=True)
+                table.add_rival(column, answer)
     return sorted([*inputs, *table.judged], key=table.columns.index)
 
 

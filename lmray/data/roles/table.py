@@ -31,13 +31,9 @@ class Table:
         self.judged = list[Column]()
         """The texts that are called an answer or a summary, but are part of the input."""
 
-    def add_rival(self, rival: Column, answer: Column, *, is_likely: bool) -> None:
-        """A likely rival stops the guess. Any other is named in a warning."""
+    def add_rival(self, rival: Column, answer: Column) -> None:
         self.rivals.append(rival)
-        if is_likely:
-            self.doubts.append(f"`{rival.name}` may be the answer as well as `{answer.name}`")
-        else:
-            self.warnings.append(f"`{answer.name}` is taken for the answer, not `{rival.name}`")
+        self.doubts.append(f"`{rival.name}` may be the answer as well as `{answer.name}`")
 
     def leave_out(self, column: Column) -> None:
         self.take(column)

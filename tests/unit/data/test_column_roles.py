@@ -33,6 +33,7 @@ CERTAIN = [
     "<question=text, >answer=row",
     "<question=text, >answer=date",
     "<input=text, >output=object",
+    "<prompt=text, >response=text, feedback=good|bad",
     "id=id, level=DEFAULT|, <input=ask, >output=reply, input_tokens=int, output_tokens=int, metadata=object",
     "id=id, request_id=id, <messages=ask, >choices=completions",
     "<instruction=text, <context=text, >output=text",
@@ -55,7 +56,6 @@ CERTAIN = [
     "<Question=text, Complex_CoT=long, >Response=text",
     "<質問=text, >回答=text, 類似質問=text",
     "<Frage=text, >Lösung=text, Kategorie=a|b",
-    "func_name=name, <code=long, >docstring=text",
     "<prompt=text, >story=long",
     "~text=long, source=web|books, meta=object",
     "<description=text, >team=a|b, first_response=date, time_to_resolution=int",
@@ -64,15 +64,11 @@ CERTAIN = [
     "<message=text, >category=a|b, user_agent=text",
     "<question=text, >model_response=int",
     "<question=text, >response=yes|no, category=a|b",
-    "<description=text, category=a|b, >resolution_notes=text",
-    "<customer_message=text, >support_message=text, category=a|b",
     "<question=text, >answer_html=text, category=a|b",
     "<question=text, >answer=text, answer_html=text, document=title, product=title",
     "<subject=title, <body_html=long, >team=a|b",
     "<text=text, >label=a|b, clean_text=text",
     "<症状=text, 区分=甲|乙, >処置内容=text",
-    "<product=name, >description=text",
-    "<article=long, >headline=title",
     "<件名=title, <問い合わせ内容=text, >回答=text",
     "<text=text, <text_pair=text, >label=2",
     ">label=2, <sentence1=text, <sentence2=text",
@@ -88,40 +84,23 @@ CERTAIN = [
     "<question=text, <answers=list, >correct_answer=A|B|C|D",
     "<instruction=text, >output=correct|incorrect, verdict=@output",
 ]
-WARNED = {
+ASSUMED = {
     "product=title, <review=text, >sentiment=a|b": "product",
     "<question=text, >answer=text, source_text=long": "source_text",
-    "<text=text, >label=a|b, human_label=a|b": "human_label",
-    "<prompt=text, >response=text, feedback=good|bad": "feedback",
     "<text=text, target_language=fr|de, >translation=text": "target_language",
     "subject=title, <body=long, >summary=text": "subject",
     "<sentence=text, word=name, >translation=text": "word",
     "title=title, <question=text, >answer=text": "title",
     "<question=text, >answer=text, description=text": "description",
     "<question=text, >answer=text, evidence=text": "evidence",
-    "<question=text, >answer=text, label=billing|login|other": "label",
-    "<question=text, >answer=text, category=4": "category",
-    "<question=text, >answer=text, question_en=text, answer_en=text": "answer_en",
     "<質問=text, >回答=text, 質問2=text": "質問2",
     "<prompt=text, >completion=text, context=text": "context",
     "<text=text, >label=a|b, translation=text": "translation",
     ">label=a|b, <text=text, summary=text": "summary",
     "<text=text, text_stemmed=text, >label=a|b": "text_stemmed",
-    "<text=text, >category=a|b, team=c|d": "team",
-    "<text=text, >category=a|b, sarcastic=2": "sarcastic",
-    "<description=text, >category=a|b, resolution=Fixed|Duplicate": "resolution",
-    "<review=text, >summary=title, rating=5": "rating",
-    "<source=text, >translation=text, score=float": "score",
-    "<title=title, >body=long": "body",
-    "<topic=name, >essay=long": "essay",
-    "<code=long, >explanation=text": "explanation",
-    "<en=text, >ja=text, corpus=a|b": "ja",
     "<essay=long, >gender=f|m": "gender",
-    "~text=text, id=id, lang=en|de": "lang",
-    "~text=text, author=name": "author",
-    "~text=text, chapter=5, page=int": "chapter",
 }
-"""Tables that are read without a mapping, each with a column that its warning must name."""
+"""Tables that are read without a mapping, each with a column that its note must name."""
 UNCERTAIN = [
     "Summary=title, Description=text, Issue Type=Bug|Task, Resolution=Fixed|Duplicate",
     "message=text, category=a|b, reply_to=name",
@@ -179,10 +158,31 @@ UNCERTAIN = [
     "<prompt=text, <completion=text, >outcome=correct|incorrect",
     "<質問=text, AI回答=text, >正しい回答=text",
     "<question=text, >answers=list, difficulty=3",
+    "func_name=name, <code=long, >docstring=text",
+    "<description=text, category=a|b, >resolution_notes=text",
+    "<customer_message=text, >support_message=text, category=a|b",
+    "<product=name, >description=text",
+    "<article=long, >headline=title",
+    "<text=text, >label=a|b, human_label=a|b",
+    "<question=text, >answer=text, label=billing|login|other",
+    "<question=text, >answer=text, category=4",
+    "<question=text, >answer=text, question_en=text, answer_en=text",
+    "<text=text, >category=a|b, team=c|d",
+    "<text=text, >category=a|b, sarcastic=2",
+    "<description=text, >category=a|b, resolution=Fixed|Duplicate",
+    "<review=text, >summary=title, rating=5",
+    "<source=text, >translation=text, score=float",
+    "<title=title, >body=long",
+    "<topic=name, >essay=long",
+    "<code=long, >explanation=text",
+    "<en=text, >ja=text, corpus=a|b",
+    "~text=text, id=id, lang=en|de",
+    "~text=text, author=name",
+    "~text=text, chapter=5, page=int",
 ]
 OWN_TABLES = [
     Table(header, header, is_japanese=not header.isascii(), stops=header in UNCERTAIN)
-    for header in (*CERTAIN, *WARNED, *UNCERTAIN)
+    for header in (*CERTAIN, *ASSUMED, *UNCERTAIN)
 ]
 OTHER_HINTS = ("hub:wiki_qa", "hub:qasc", "quoted: Rakuten", "quoted: CFPB", "quoted: routed", "Aditya10507/")
 """The hints for these tables need editing: the first three add an input, and the others choose another label."""
@@ -231,12 +231,10 @@ def test_a_table_is_read_rightly_or_stops_with_a_mapping_that_works(tmp_path, ta
         return
 
     guessed = inspect_source(path)
-    if guessed.warning:
-        paste_mappings(guessed.warning, path)
     examples = [guessed.mapping.to_example(row) for row in guessed.rows]
     check_roles(table, guessed.mapping, guessed.rows)
-    if table.header in WARNED:
-        assert f"`{WARNED[table.header]}`" in guessed.warning
+    if table.header in ASSUMED:
+        assert f"`{ASSUMED[table.header]}`" in guessed.warning
     assert (examples[0].text is not None) == bool(table.list_marked("~"))
     if examples[0].text is None:
         is_json = table.header.endswith((">output=object", ">entities=entities"))

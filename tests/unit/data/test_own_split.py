@@ -12,7 +12,7 @@ from lmray.config.tree import merge
 from lmray.data.examples import read_examples
 from lmray.data.guess import inspect_source
 from lmray.data.mappings.columns import Columns
-from lmray.data.own_split import describe_ratings, find_group, find_own_split
+from lmray.data.own_split import check_ratings, find_group, find_own_split
 from lmray.data.readers.folder_splits import find_held_out_files
 from lmray.data.spec import DataSource, DataSpec
 from lmray.errors import ConfigError, DataError
@@ -149,7 +149,7 @@ def test_a_group_column_needs_enough_groups_that_repeat():
 
 def test_the_warning_of_a_rating_has_an_override_that_works():
     source = write("a.jsonl", correctness=[0, 1, 2, 3, 4] * 2)
-    (warning,) = describe_ratings(inspect_source(source), 0)
+    (warning,) = check_ratings(inspect_source(source), 0, has_mapping=True)
     override = warning.split("'")[1].removeprefix("data.")
     data = with_overrides(Document("data", {"train": [{"source": source}]}), [override]).tree
     assert list_numbers(read(**data).train) == [3, 4, 8, 9]
@@ -226,6 +226,6 @@ def test_the_plan_warns_of_a_split_column_that_only_the_test_rows_have():
 def test_a_filter_names_only_ratings_that_are_known_to_be_good(tmp_path, name, values, advice):
     rows = [{"prompt": f"Why {n}?", "completion": f"As {n}.", name: values[n % len(values)]} for n in range(63)]
     source = inspect_source(str(write_jsonl(tmp_path / "a.jsonl", rows)), mapping=Columns())
-    (warning,) = describe_ratings(source, 0)
-    hint = warning.partition("however it is rated")[2]
+    (warning,) = check_ratings(source, 0, has_mapping=True)
+    hint = warning.partition("every row is trained")[2]
     assert all(part in hint for part in advice) and "N/A" not in hint

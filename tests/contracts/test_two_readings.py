@@ -1,0 +1,99 @@
+"""A job whose data has two readings stops, and each remedy in its hint gives a job that plans."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+import pytest
+
+from lmray.config import Document, with_overrides
+from lmray.data.examples import read_examples
+from lmray.errors import DataError
+from lmray.job import decode_job, find_job_class
+from lmray.job.choices import choose_rows
+from lmray.testing.jobs import write_jsonl
+from tests.pooling_models import save_model
+
+TEAMS = ("billing", "network", "hardware")
+NUMBERS = range(60)
+
+
+def make_ticket(number):
+    return f"My order number {number} has not come yet."
+
+
+def make_answer(number):
+    return {"question": make_ticket(number), "answer": f"We will send order {number} again today."}
+
+
+TABLES = {
+    "ratings": [make_answer(n) | {"rating": n % 5 + 1} for n in NUMBERS],
+    "answers": [{"text": make_ticket(n), "category": TEAMS[n % 3], "team": ("red", "blue")[n % 2]} for n in NUMBERS],
+    "direction": [{"english": make_ticket(n), "french": f"Ma commande {n} est en retard."} for n in NUMBERS],
+    "placeholder": [{"text": make_ticket(n), "team": TEAMS[n % 3] if n % 10 else "N/A"} for n in NUMBERS],
+    "split": [make_answer(n) | {"split": "AB"[n % 2]} for n in NUMBERS],
+    "groups": [make_answer(n) | {"doc_id": f"d{n % 4}"} for n in NUMBERS],
+}
+
+
+@pytest.fixture
+def choose(tiny_model, tmp_path):
+    def choose(table, *overrides, model=tiny_model, in_sweep=False):
+        source = str(write_jsonl(tmp_path / "rows.jsonl", TABLES[table]))
+        tree = {"kind": "train", "name": "own", "model": str(model), "data": source}
+        if in_sweep:
+            tree = {"kind": "sweep", "name": "own", "job": tree, "space": {"adapter.r": [4, 8]}}
+        job = choose_rows(decode_job(with_overrides(Document("job", tree), overrides, find_job_class(tree))))
+        return job.job if in_sweep else job
+
+    return choose
+
+
+def paste_remedies(choose, table, **options):
+    with pytest.raises(DataError) as stop:
+        choose(table, **options)
+    remedies = re.findall(r"`('?(?:job\.)?data\.[\w.]+=[^`]*)`", stop.value.hint)
+    return [choose(table, *shlex.split(remedy), **options) for remedy in remedies[:2]]
+
+
+def count_rows(job):
+    examples = read_examples(job.data)
+    return len(examples.train) + len(examples.eval)
+
+
+@pytest.mark.parametrize("in_sweep", [False, True])
+@pytest.mark.parametrize(("table", "num_kept"), [("ratings", 24), ("placeholder", 54), ("split", 30)])
+def test_one_remedy_keeps_some_rows_and_the_other_all(choose, table, num_kept, in_sweep):
+    assert list(map(count_rows, paste_remedies(choose, table, in_sweep=in_sweep))) == [num_kept, 60]
+
+
+@pytest.mark.parametrize("is_embedder", [False, True])
+def test_either_of_two_labels_is_decided(choose, tiny_model, tmp_path, is_embedder):
+    model = save_model(tmp_path / "embedder", "encoder") if is_embedder else tiny_model
+    jobs = paste_remedies(choose, "answers", model=model)
+    assert [set(job.data.question.choices) for job in jobs] == [set(TEAMS), {"red", "blue"}]
+    assert [job.fits_head for job in jobs] == [is_embedder] * 2
+
+
+def test_either_of_two_texts_is_written(choose):
+    jobs = paste_remedies(choose, "direction")
+    assert [job.data.train[0].mapping.completion for job in jobs] == ["french", "english"]
+
+
+def test_few_groups_stay_together_or_part_and_the_plan_still_chooses_the_fraction(choose):
+    jobs = paste_remedies(choose, "groups")
+    assert [(job.data.eval.by, job.data.eval.split) for job in jobs] == [("doc_id", 0.2), (None, 0.2)]
+
+
+@pytest.mark.parametrize(
+    ("table", "override"),
+    [
+        ("ratings", "data.train.0.mapping={prompt: question, completion: answer}"),
+        ("split", "data.eval=0.1"),
+        ("groups", "data.eval=0.1"),
+    ],
+)
+def test_a_job_that_has_chosen_a_reading_is_only_warned(choose, table, override):
+    job = choose(table, override)
+    assert count_rows(job) == 60 and any(line.startswith("warning") for line in job.choices.lines)
