@@ -43,8 +43,8 @@ COPY lmray/__init__.py lmray/__init__.py
 # The packages come before the code, so that a change of code sends no packages again.
 ARG EXTRAS
 RUN case "$DEVICE" in \
-      cpu) extras=embeddings,guided,tracing ;; \
-      cuda | cuda12) extras=embeddings,guided,gpu,quant,deepspeed,tracing ;; \
+      cpu) extras=guided,tracing ;; \
+      cuda | cuda12) extras=guided,gpu,quant,deepspeed,tracing ;; \
       *) echo "DEVICE is '$DEVICE'; allowed: cpu, cuda, cuda12" >&2; exit 1 ;; \
     esac \
  && pip install --no-cache-dir --constraint constraints.txt --editable ".[${EXTRAS:-$extras}]"

@@ -24,7 +24,7 @@ setup_commands:
   # The extras of the CUDA image, on every machine: the head checks a job for the packages that its workers need.
   - >-
     ~/venv/bin/pip install --quiet --constraint ~/lmray/constraints.txt
-    "$HOME/lmray[embeddings,guided,gpu,quant,deepspeed,tracing]"
+    "$HOME/lmray[guided,gpu,quant,deepspeed,tracing]"
   # vLLM pins its own torch, so it gets its own environment. Remove this step if no machine has a GPU.
   - >-
     python3.14 -m venv ~/vllm

@@ -34,7 +34,7 @@ DATA_HELP = (
 )
 MODEL_HELP = (
     "Base model: a Hub id, or a folder. Default: that of the artifact, if it exists; else a Qwen3 that suits the GPUs; "
-    f"on CPUs, {DEFAULT_MODEL}, or {DEFAULT_VISION_MODEL} for images. For a table of labels it may be an embedder, "
+    f"on CPUs, {DEFAULT_MODEL}, or {DEFAULT_VISION_MODEL} for images, or for short texts with labels an embedder "
     f"like {DEFAULT_EMBEDDER}, which gets a linear head."
 )
 EMBED_HELP = f"Train an embedder for search, by default {DEFAULT_EMBEDDER}, or the reranker that --model names."
@@ -113,7 +113,6 @@ def train(
             eval=eval or [],
             overrides=list(filter(is_override, arguments)),
             has_terminal=can_ask(),
-            has_shell=CLIENT.get() is None,
         )
     _print_scaffold(replace(scaffold, findings=tuple(map(to_command_line, scaffold.findings))), "job.yaml")
 

@@ -11,7 +11,6 @@ from lmray.job import EvaluateJob, Target
 from lmray.models.chat import DECISION_FILE
 from lmray.models.loading.quantization import check_quantizable
 from lmray.models.loading.source import ResolvedModel
-from lmray.models.pooling.pooler import check_sentence_transformers
 from lmray.models.pooling.spec import find_pooling_task, read_pooling_spec
 
 logger = get_logger(__name__)
@@ -58,7 +57,6 @@ def _check_target(job: EvaluateJob, target: Target, model: ResolvedModel) -> Non
             where, f"is an embedder, which the task `{others[0]}` cannot score", allowed=allowed, hint=hint
         )
 
-    check_sentence_transformers("embed")
     read_pooling_spec(model.folder, "embed")
     if job.model.quantization:
         empty = model.open(trust_remote_code=job.model.trust_remote_code).load_empty(pooling="embed")

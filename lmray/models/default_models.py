@@ -41,9 +41,10 @@ SMALL_VISION_MODEL = DefaultModel("HuggingFaceTB/SmolVLM-256M-Instruct", "Apache
 SMALL_TEACHER = DefaultModel("HuggingFaceTB/SmolLM2-360M-Instruct", "Apache-2.0", 723_674_912)
 SMALL_EMBEDDER = DefaultModel("sentence-transformers/all-MiniLM-L6-v2", "Apache-2.0", 90_868_376)
 
-# These are only suggested, for decisions.
 MULTILINGUAL_EMBEDDER = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
+"""Decides on texts that are not English."""
 LARGER_EMBEDDER = "sentence-transformers/all-mpnet-base-v2"
+"""Is only suggested, for decisions."""
 
 # Nothing above 8B is listed: a default should not download or cost more than a first result is worth.
 TEXT_MODELS = (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -10,7 +9,6 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.models.default_models import (
-    MULTILINGUAL_EMBEDDER,
     PIPELINE_MODELS,
     SMALL_EMBEDDER,
     SMALL_MODEL,
@@ -21,7 +19,6 @@ from lmray.models.default_models import (
 )
 from lmray.new.hints import reword_errors
 from lmray.new.model_choice import (
-    INDENT,
     ModelChoice,
     SmallestGpu,
     choose_by_hardware,
@@ -46,11 +43,6 @@ DEFAULT_TEACHER = SMALL_TEACHER.source
 LANGUAGE_TASKS: tuple[ModelTask, ...] = ("generate", "decide", "reward")
 """The tasks of the artifacts whose base model is a language model."""
 NODE_SELECTORS = ("accelerator_type", "label_selector")
-ROW_FIELDS = (
-    *("data.train", "data.train_fraction", "data.seed", "data.eval", "data.bad_rows"),
-    *("evaluate.group_by", "evaluate.max_examples"),
-)
-"""The fields that choose the trained and the scored rows, for any model."""
 
 
 def scaffold_training(
@@ -69,7 +61,6 @@ def scaffold_training(
     eval: Sequence[str] = (),
     overrides: Sequence[str] = (),
     has_terminal: bool = False,
-    has_shell: bool = False,
 ) -> Scaffold:
     """Generates the file of a training job, or of a pipeline that writes the training data first.
 
@@ -80,7 +71,6 @@ def scaffold_training(
         on_cluster: Choose the model for the GPUs of the cluster that this process runs on.
         overrides: Changes to the training job, like `data.bad_rows=skip`.
         has_terminal: Stop if the model that suits the GPUs cannot be reached, instead of taking the small model.
-        has_shell: Suggest whole commands, since the user's shell finds the data under the same names.
     """
     if not (data or documents or unlabeled):
         raise ConfigError(
@@ -119,7 +109,6 @@ def scaffold_training(
         return _scaffold_pipeline(
             inputs, model, teacher, name, embed=embed, on_cluster=on_cluster, has_terminal=has_terminal
         )
-    command = _list_arguments(inputs, mapping, reading) if has_shell else None
     return _scaffold_job(
         inputs,
         model,
@@ -128,25 +117,7 @@ def scaffold_training(
         generate=generate,
         on_cluster=on_cluster,
         has_terminal=has_terminal,
-        command=command,
     )
-
-
-def _list_arguments(inputs: PipelineInputs, mapping: object, reading: Mapping[str, str | int | None]) -> list[str]:
-    """The words of the user's command that choose the rows. The other words may be for one model only."""
-    from lmray.config.writer import to_inline_yaml
-
-    words = ["lmray", "new", "train", *inputs.labeled]
-    prefixes = tuple(name + mark for name in ROW_FIELDS for mark in ".=")
-    words += [override for override in inputs.overrides if override.startswith(prefixes)]
-    if mapping is not None:
-        words += ["--mapping", to_inline_yaml(mapping)]
-    for source in inputs.eval:
-        words += ["--eval", source]
-    for option, value in reading.items():
-        if value is not None:
-            words += [f"--{option.replace('_', '-')}", str(value)]
-    return words
 
 
 def _check_mapping(name: str, *, embed: bool, generates: bool) -> None:
@@ -220,12 +191,10 @@ def _scaffold_job(
     generate: bool,
     on_cluster: bool,
     has_terminal: bool,
-    command: Sequence[str] | None,
 ) -> Scaffold:
-    """`command` is the result of `_list_arguments`, if the user has a shell."""
     from lmray.data.guess import has_images
     from lmray.new.embed import scaffold_embed_job
-    from lmray.new.head import scaffold_head_job
+    from lmray.new.head import choose_deciding_embedder, scaffold_head_job
     from lmray.new.train import scaffold_train_job
 
     takes_images = not embed and any(has_images(source, **inputs.options) for source in inputs.labeled)
@@ -237,17 +206,20 @@ def _scaffold_job(
     elif embed:
         choice = _choose_model(name, inputs.overrides, ["embed", "rerank"], _choose_embedder)
     else:
-        models = VISION_MODELS if takes_images else TEXT_MODELS
-        small = SMALL_VISION_MODEL if takes_images else SMALL_MODEL
-        is_full = trains_all_weights(inputs.overrides)
-        choose_new = partial(choose_by_hardware, models, small, gpu, has_terminal=has_terminal, is_full=is_full)
+        may_have_head = not (generate or takes_images)
+
+        def choose_new() -> ModelChoice:
+            if gpu is None and may_have_head:
+                embedder = choose_deciding_embedder(inputs.labeled, inputs.eval, inputs.overrides, inputs.options)
+                if embedder is not None:
+                    return embedder
+            models = VISION_MODELS if takes_images else TEXT_MODELS
+            small = SMALL_VISION_MODEL if takes_images else SMALL_MODEL
+            is_full = trains_all_weights(inputs.overrides)
+            return choose_by_hardware(models, small, gpu, has_terminal=has_terminal, is_full=is_full)
+
         choice = _choose_model(
-            name,
-            inputs.overrides,
-            LANGUAGE_TASKS,
-            choose_new,
-            has_images=takes_images,
-            may_have_head=not (generate or takes_images),
+            name, inputs.overrides, LANGUAGE_TASKS, choose_new, has_images=takes_images, may_have_head=may_have_head
         )
 
     has_head = not embed and _is_pooling_model(choice.source)
@@ -268,10 +240,7 @@ def _scaffold_job(
         overrides=_list_overrides(choice, inputs.overrides),
         **inputs.options,
     )
-    findings = [*choice.findings, *scaffold.findings]
-    if gpu is None and not (embed or has_head):
-        findings += _suggest_embedder(scaffold, name, command)
-    return replace(scaffold, findings=tuple(findings))
+    return replace(scaffold, findings=(*choice.findings, *scaffold.findings))
 
 
 def _list_overrides(choice: ModelChoice, own: Sequence[str]) -> list[str]:
@@ -293,32 +262,6 @@ def _is_pooling_model(source: str) -> bool:
 def _refuse_writing(source: str, option: str) -> NoReturn:
     found = f"needs a model that writes, and `{source}` is an embedder or a reranker"
     raise ConfigError(option, found, hint="leave it out, or name a language model with `--model OWNER/NAME`")
-
-
-def _suggest_embedder(scaffold: Scaffold, name: str, command: Sequence[str] | None) -> list[str]:
-    """The findings that offer an embedder in place of the language model of `scaffold`, if that model decides."""
-    from lmray.config import Document
-    from lmray.config.reader import parse_value
-    from lmray.data.examples import read_examples
-    from lmray.evaluate.task_choice import choose_embedder
-    from lmray.job import TrainJob, decode_job
-    from lmray.store.storage.target import format_local_option
-
-    job = decode_job(Document("the draft", parse_value(scaffold.text, "the draft")))
-    if not isinstance(job, TrainJob) or not job.has_only_decisions:
-        return []
-
-    source = choose_embedder(read_examples(job.data).train)
-    lines = ["embedder   on CPUs, an embedder with a linear head trains faster on labels, and is often more accurate"]
-    if source == MULTILINGUAL_EMBEDDER:
-        lines.append(f"{INDENT}the inputs do not seem to be English, so this one is multilingual")
-
-    # Under a name of its own, the result can be evaluated beside the language model's.
-    other_name = f"{name[:55]}-embedder"
-    if command is None:
-        return [*lines, f"{INDENT}to try it, repeat this with `--model {source}` and `--name {other_name}`"]
-    words = shlex.join([*command, "--model", source, "--name", other_name])
-    return [*lines, f"{INDENT}{words}{format_local_option()} > {other_name}.yaml"]
 
 
 def _get_overridden_model(overrides: Sequence[str]) -> str | None:

@@ -1,25 +1,69 @@
-"""Generates the job in which an embedder learns to decide.
+"""Generates the job in which an embedder learns to decide, and says when that is the default.
 
 The job reads and splits the rows as a language model's job does, so that the scores of the two compare.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from lmray.config.writer import Scaffold
 from lmray.data.guess_language import is_english
 from lmray.errors import ArtifactError, ConfigError
-from lmray.evaluate.task_choice import sample_inputs
+from lmray.evaluate.task_choice import choose_embedder, sample_inputs
 from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model
-from lmray.models.pooling.spec import require_pooling_task
+from lmray.models.pooling.spec import read_pooling_spec, require_pooling_task
+from lmray.new.model_choice import INDENT, NAME_A_MODEL, ModelChoice, describe_model, require_model
 from lmray.new.train import GENERATE_NOTE, DataDraft, read_draft, render_train_job
 
 MAX_UNKNOWN_SHARE = 0.1
 """The share of unknown tokens from which a job is warned of. Japanese has about twice as many for an English model."""
+MAX_CUT_SHARE = 0.01
+"""Texts count as short while the default embedder cuts at most this share of them."""
+ANY_MODEL_FIELDS = (
+    *("data.train", "data.train_fraction", "data.seed", "data.eval", "data.bad_rows"),
+    *("evaluate.group_by", "evaluate.max_examples", "output.artifact", "resources"),
+    *("train.max_steps", "train.num_train_epochs", "train.seed"),
+)
+"""The fields that mean the same for an embedder as for a language model."""
+
+
+def choose_deciding_embedder(
+    sources: Sequence[str], eval: Sequence[str], overrides: Sequence[str], options: Mapping[str, Any]
+) -> ModelChoice | None:
+    """The small embedder for a table of short texts with labels, which beats the small language model on them.
+
+    Returns:
+        None for other data, and if one of `overrides` may be meant for a language model.
+
+    Raises:
+        DataError: The data is unusable.
+        ArtifactError: The embedder cannot be reached.
+    """
+    prefixes = tuple(name + mark for name in ANY_MODEL_FIELDS for mark in ".=")
+    if not all(override.startswith(prefixes) for override in overrides):
+        return None
+    draft = read_draft(sources, decides=True, takes_images=False, eval=eval, overrides=overrides, **options)
+    if not draft.decides:
+        return None
+
+    source = choose_embedder(draft.examples.train)
+    folder = require_model(source, "is the default for labels").folder
+    max_length = read_pooling_spec(folder, "embed").max_length
+    encoded = load_tokenizer(folder, chat=False)(sample_inputs(draft.examples.train), verbose=False)["input_ids"]
+    if sum(len(ids) > max_length for ids in encoded) > MAX_CUT_SHARE * len(encoded):
+        return None
+
+    language = "in English" if source == SMALL_EMBEDDER.source else "in many languages"
+    findings = (
+        f"model      {describe_model(source)}, the default on CPUs for labels of short texts {language}",
+        f"{INDENT}it is an embedder with a linear head; {NAME_A_MODEL} names another model",
+        f"{INDENT}with `--generate`, a language model writes the label as text instead, in a chat",
+    )
+    return ModelChoice(source, findings=findings)
 
 
 def scaffold_head_job(

@@ -28,6 +28,8 @@ import psutil
 import pytest
 from huggingface_hub.constants import HF_HUB_CACHE
 
+from lmray.models.default_models import SMALL_EMBEDDER
+from lmray.store.storage.files import write_json
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
@@ -35,6 +37,7 @@ from tests.architecture.source import ROOT, files
 from tests.cluster.nodes import choose_ports
 from tests.homes import make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS, OBJECT_STORE_BYTES
+from tests.pooling_models import save_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -126,12 +129,16 @@ class Reader:
 
 
 def publish_stand_in(cache: Path) -> None:
-    """Puts a tiny model into a Hub cache, as MODEL."""
-    repo = cache / f"models--{MODEL.replace('/', '--')}"
+    """Puts tiny models into a Hub cache, as MODEL and as the default embedder."""
     commit = "0" * 40
-    tiny_model_folder(repo / "snapshots" / commit, **PRUNABLE)
-    (repo / "refs").mkdir()
-    (repo / "refs" / "main").write_text(commit, encoding="utf-8")
+    model, embedder = (cache / f"models--{source.replace('/', '--')}" for source in (MODEL, SMALL_EMBEDDER.source))
+    tiny_model_folder(model / "snapshots" / commit, **PRUNABLE)
+    folder = save_model(embedder / "snapshots" / commit, "encoder")
+    write_json(folder / "sentence_bert_config.json", {"max_seq_length": 256})  # its tokens are letters
+
+    for repo in (model, embedder):
+        (repo / "refs").mkdir()
+        (repo / "refs" / "main").write_text(commit, encoding="utf-8")
 
 
 @pytest.fixture

@@ -28,11 +28,9 @@ class Pooling(EngineConfig):
         return require_pooling_task(folder, source)
 
     def check(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
-        from lmray.models.pooling.pooler import check_sentence_transformers
 
-        if (task := get_pooling_task(model.config)) is None:
+        if get_pooling_task(model.config) is None:
             raise ConfigError("engine.name", "`pooling` generates no text", hint="use `native` or `vllm`")
-        check_sentence_transformers(task)
         check_length(model, self.max_length)
 
     def start(

@@ -8,28 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
-from lmray.errors import ConfigError
 from lmray.models.ops.transfer import copy_to_device
 from lmray.models.pooling.encoder import EncodedInput, TextEncoder
 from lmray.models.pooling.layout import list_modules
-from lmray.models.pooling.spec import PoolingTask
 
 PASS_TOKENS = {"cpu": 48, "cuda": 2048}
 """About the number of tokens whose arithmetic costs as much as starting a forward pass."""
-
-
-def check_sentence_transformers(task: PoolingTask) -> None:
-    """Raises ConfigError if a model of `task` needs the extra, and it is missing."""
-    if task == "embed" and find_spec("sentence_transformers") is None:
-        hint = "pip install 'lmray[embeddings]', on every node"
-        raise ConfigError("model.source", "is an embedder, which needs sentence-transformers", hint=hint)
 
 
 class Pooler:
@@ -38,7 +28,6 @@ class Pooler:
     def __init__(self, folder: Path, encoder: TextEncoder):
         self.encoder = encoder
         self.task = encoder.spec.task
-        check_sentence_transformers(self.task)
         self._heads = []
         modules = list_modules(folder) if self.task == "embed" else {}
         for name, path in modules.items():

@@ -241,7 +241,7 @@ def _check_requirements(requirements: Mapping[str, Any], where: str) -> None:
         import_module("sentence_transformers.util").check_version_requirements(requirements)
     except ImportError as error:
         found = f"has `requirements` in {SETTINGS} that are not met: {' '.join(str(error).split())[:300]}"
-        raise ArtifactError(where, found, hint="install them, and `lmray[embeddings]`") from None
+        raise ArtifactError(where, found, hint="install them") from None
 
 
 def check_merged(folder: Path, where: str) -> None:

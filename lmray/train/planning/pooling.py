@@ -26,7 +26,6 @@ from lmray.models.kernels.packing_support import PackingSupport
 from lmray.models.loading.source import ResolvedModel
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.pooling.encoder import TextEncoder
-from lmray.models.pooling.pooler import check_sentence_transformers
 from lmray.models.pooling.spec import read_pooling_spec, require_pooling_task
 from lmray.train.planning.row_counts import count_rows
 
@@ -51,7 +50,6 @@ class HeadRows:
 def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
     """The fields of `PreparedTraining`. Raises ArtifactError for another kind of model, and DataError."""
     task = require_pooling_task(model.folder, job.model.source, job.method.pooling)
-    check_sentence_transformers(task)
     tokenizer = load_tokenizer(model.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
     encoder = TextEncoder(read_pooling_spec(model.folder, task, job.model, may_quantize=True), tokenizer)
     examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")

@@ -8,6 +8,7 @@ import shlex
 from pathlib import Path
 
 import pytest
+import yaml
 
 import lmray
 from lmray.data.examples import read_examples
@@ -27,7 +28,7 @@ from lmray.testing.jobs import write_jsonl
 from lmray.train.choices import choose_values
 from tests.pooling_models import WORDS, add_head, save_model
 from tests.support.in_process import run_in_process
-from tests.unit.cli.test_new_model import SMALL, h100, publish  # noqa: F401  fixtures
+from tests.unit.cli.test_new_model import LARGE, SMALL, h100, publish, register  # noqa: F401  fixtures
 
 EMBEDDER = SMALL_EMBEDDER.source
 ROWS = [
@@ -42,6 +43,7 @@ JAPANESE = [
 def files(publish, tmp_path):  # noqa: F811
     publish(EMBEDDER, save_model(tmp_path / "encoder", "encoder"))
     write_jsonl(Path("tickets.jsonl"), [*ROWS, {"text": "card " * 80, "team": "cards"}])
+    write_jsonl(Path("short.jsonl"), [*ROWS, {"text": "card", "team": "cards"}])
     write_jsonl(Path("ja.jsonl"), JAPANESE)
 
 
@@ -52,38 +54,47 @@ def save(result, name="job.yaml"):
 
 
 @pytest.mark.integration
-def test_the_suggested_command_writes_a_job_on_the_language_models_rows(cli):
+def test_short_labeled_texts_get_the_embedder_on_the_language_models_rows(cli):
     mapping = '{name: decision, input: text, label: team, instructions: "Who\'s it for?"}'
-    overrides = ["data.eval={split: 0.3}", "data.train_fraction=0.5", "data.seed=3", "adapter.r=4"]
-    result = cli("new", "train", "tickets.jsonl", "--mapping", mapping, *overrides)
-    chat = save(result)
-    assert chat.model.source == SMALL
+    words = ["new", "train", "short.jsonl", "--mapping", mapping, "data.eval.split=0.3", "data.train_fraction=0.5"]
+    chat = save(cli(*words, "--model", SMALL))
 
-    _, *words = shlex.split(re.search(r"lmray new train .*(?= > )", result.err)[0])
     result = cli(*words)
     job = save(result)
-    assert (job.model.source, job.method.name, job.output.artifact) == (EMBEDDER, "embed", "tickets-embedder")
+    assert (job.model.source, job.method.name, job.output.artifact) == (EMBEDDER, "embed", "short")
     assert [task.name for task in job.evaluate.tasks] == ["decision"] and job.data.over_long == "truncate"
     assert job.data.question == chat.data.question and job.data.question.choices == ("Cards", "fees", "rates")
     assert read_examples(job.data).digest == read_examples(chat.data).digest
     assert job.micro_batch_size == job.global_batch_size
-    assert not re.search("--generate|lmray new train|unknown to|English", result.err)
-    assert lmray.new_job("tickets.jsonl", model=EMBEDDER).method == job.method
+    assert "warning" not in result.err
+    assert lmray.new_job("short.jsonl").model == job.model
 
 
 @pytest.mark.integration
-def test_other_languages_get_a_multilingual_embedder_or_a_warning(cli):
-    assert f"--model {MULTILINGUAL_EMBEDDER}" in cli("new", "train", "ja.jsonl").err
+def test_other_languages_get_a_multilingual_embedder_or_a_warning(cli, publish, tmp_path):  # noqa: F811
+    result = cli("new", "train", "ja.jsonl")
+    assert result.code and MULTILINGUAL_EMBEDDER in result.err and "--model" in result.err, "it cannot be reached"
+    publish(MULTILINGUAL_EMBEDDER, tmp_path / "encoder")
+    assert save(cli("new", "train", "ja.jsonl")).model.source == MULTILINGUAL_EMBEDDER
+
     warning = re.search(r"warning .*tokens are unknown.*", cli("new", "train", "ja.jsonl", "--model", EMBEDDER).err)
     assert f"--model {MULTILINGUAL_EMBEDDER}" in warning[0]
 
 
-@pytest.mark.slow
-def test_no_embedder_is_suggested_for_gpus_or_for_written_answers(cli, request):
-    assert "embedder" not in cli("new", "train", "tickets.jsonl", "--generate").err
+@pytest.mark.integration
+def test_long_texts_written_answers_gpus_and_earlier_versions_get_a_language_model(cli, publish, request):  # noqa: F811
+    def read_model(*words):
+        return yaml.safe_load(cli("new", "train", *words).out)["model"]
+
+    assert read_model("tickets.jsonl") == read_model("faq.jsonl") == SMALL
+    assert read_model("short.jsonl", "--generate") == read_model("short.jsonl", "train.learning_rate=1e-3") == SMALL
+
+    register(SMALL, name="earlier")
+    assert read_model("short.jsonl", "--name", "earlier") == SMALL
+
+    publish(LARGE)
     request.getfixturevalue("h100")
-    result = cli("new", "train", "tickets.jsonl", "--model", SMALL)
-    assert result.code == 0 and "an embedder" not in result.err
+    assert read_model("short.jsonl") == LARGE
 
 
 @pytest.mark.integration

@@ -111,8 +111,8 @@ def test_a_secret_in_the_checkout_reaches_neither_git_nor_the_image_nor_other_ma
 @pytest.mark.parametrize(
     ("arguments", "cuda", "outcome"),
     [
-        ({"DEVICE": "cpu"}, "None", "--editable .[embeddings,guided,tracing]"),
-        ({"DEVICE": "cuda"}, "13.0", "--editable .[embeddings,guided,gpu,quant,deepspeed,tracing]"),
+        ({"DEVICE": "cpu"}, "None", "--editable .[guided,tracing]"),
+        ({"DEVICE": "cuda"}, "13.0", "--editable .[guided,gpu,quant,deepspeed,tracing]"),
         ({"DEVICE": "cuda12", "EXTRAS": "quant,trackers"}, "12.6", "--editable .[quant,trackers]"),
         ({"DEVICE": "cuda12"}, "13.0", "has torch for CUDA 13.0"),
         ({"DEVICE": "cuda"}, "None", "has torch for CUDA None"),
