@@ -15,13 +15,18 @@ from typing import Any, TypeVar
 import numpy as np
 from transformers import PreTrainedConfig
 
+from lmray.components.methods._pruning import PruningMethod
+from lmray.components.methods.atp import Atp
+from lmray.components.tasks._labels import LabelTask
 from lmray.components.tasks.retrieval import Retrieval
 from lmray.config import dump
 from lmray.config.writer import to_inline_yaml
 from lmray.data.chat.reasoning_turns import DisabledReasoningError
 from lmray.data.examples import DatasetSplits
+from lmray.data.label_counts import count_labels
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.errors import ConfigError, DataError, LmrayError
+from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.lengths import count_longest_completion
 from lmray.evaluate.retrieval import check_queries
 from lmray.evaluate.task_choice import choose_tasks
@@ -44,11 +49,15 @@ from lmray.job.stored import has_key, list_written_keys
 from lmray.job.sweep import RATE_KEY
 from lmray.models.default_models import LIMITED_IMAGES
 from lmray.models.loading.load import has_template, load_config, load_tokenizer
+from lmray.models.loading.quantization import get_bnb_type
 from lmray.models.loading.source import ResolvedModel, find_job_model
+from lmray.models.pooling.spec import read_pooling_spec
 from lmray.models.rope import get_max_positions
 from lmray.models.shape import read_shape
 from lmray.train.initial_adapter import list_inherited_values
+from lmray.train.planning.mask_search import choose_search_settings
 from lmray.train.planning.prepare import PreparedTraining, prepare_training, read_job_examples
+from lmray.train.planning.pruning import find_reason_to_keep_heads
 from lmray.train.planning.schedule import count_steps, measure_workload
 from lmray.train.planning.shape import make_config_options
 from lmray.train.planning.untrained_tokens import choose_chat, describe_remedy, teaches_answers
@@ -90,6 +99,7 @@ def apply_rule(job: AnyJob, *, only: Collection[str] | None = None) -> AnyJob:
     rule.inherit_from_adapter()
     rule.choose_for_embedder()
     rule.choose_pretraining()
+    rule.keep_quantization()
     rule.set_up_model()
     rule.choose_max_length()
     rule.choose_packing()
@@ -97,6 +107,8 @@ def apply_rule(job: AnyJob, *, only: Collection[str] | None = None) -> AnyJob:
     rule.choose_limits()
     rule.choose_batch()
     rule.choose_schedule()
+    rule.choose_for_optimizer()
+    rule.choose_for_pruning()
     rule.choose_grace_steps()
     return record_choices(job, rule.outer, rule.lines)
 
@@ -174,6 +186,28 @@ class _Rule:
             shape = read_shape(self._find_model().folder, dtype="float32", pooling=task)
             if shape.weights_bytes <= MAX_FULL_BYTES:
                 self._take({"adapter": "full"}, "the model is small enough to train all its weights")
+
+        folder = self._find_model().folder
+        spec = read_pooling_spec(folder, task, self.job.model, may_quantize=True)
+        if task == "embed" and spec.truncate_dim:
+            self._take({"method.matryoshka_dims": [spec.truncate_dim]}, "the model keeps only so many dimensions")
+
+        if self._is_open("data.max_length") and spec.max_length > self.job.data.max_length:
+            prepared = prepare_training(self.job.changed({"data.over_long": "truncate"}))
+            if prepared.train.num_truncated or prepared.eval.num_truncated:
+                self._take({"data.max_length": spec.max_length}, "some texts are long, and the model reads that much")
+
+    def keep_quantization(self) -> None:
+        """Only plain LoRA surely trains on 4-bit weights. Any other job dequantizes them."""
+        job = self.job
+        if not self._is_open("model.quantization") or job.adapter.name != "lora" or self._is_users("sharding"):
+            return
+        if job.method.pooling or job.method.prunes or job.merges_adapter:
+            return
+        if self._list_other_models() or self._list_other_setups():
+            return
+        if get_bnb_type(_load_config(job)) == "nf4":
+            self._take({"model.quantization": "nf4"}, "the weights are stored in 4 bits")
 
     def choose_pretraining(self) -> None:
         if self._is_open("method") and not self._is_users("method") and not self._examples.has_chats:
@@ -406,6 +440,10 @@ class _Rule:
             self._take({"evaluate.max_new_tokens": limit}, reason)
 
         num_scored = 5 * MAX_SCORED if limit <= SHORT_TOKENS and rollouts is None else MAX_SCORED
+        if any(isinstance(task, LabelTask) for task in job.evaluate.tasks):
+            num_labels = len(count_labels(prepared.scored_examples))
+            while len(count_labels(sample_evenly(prepared.scored_examples, num_scored))) < num_labels:
+                num_scored *= 2
         is_sample = len(prepared.scored_examples) > num_scored
         self._take({"evaluate.max_examples": num_scored}, "generating for more rows takes long" if is_sample else "")
 
@@ -501,6 +539,30 @@ class _Rule:
             if value := getattr(chosen, name):
                 key = f"train.{name}"
                 self._take({key: value}, chosen.reasons[name])
+
+    def choose_for_optimizer(self) -> None:
+        if self.job.train.optim.is_schedule_free:
+            self._take({"train.lr_scheduler_type": "constant"}, "the optimizer averages weights in place of a schedule")
+
+    def choose_for_pruning(self) -> None:
+        """A sweep chooses these for the sizes in its space."""
+        method = self.job.method
+        if not isinstance(method, PruningMethod) or method.remaining == 1 or isinstance(self.outer, SweepJob):
+            return
+
+        if self._is_open("method.keep_heads") and method.prunes_heads:
+            shape = read_shape(self._find_model().folder, **make_config_options(self.job))
+            reason = find_reason_to_keep_heads(shape.model_type)
+            if reason and shape.key_value_heads > method.tensor_parallel:
+                self._take({"method.keep_heads": True}, reason)
+
+        if not isinstance(method, Atp):
+            return
+        if method.removes_much_at_once:
+            self._take({"method.schedule": "progressive"}, "quality drops if over a third is removed at once")
+        if self._is_open("method.search_fraction") or self._is_open("method.search_loss"):
+            settings = {f"method.{name}": value for name, value in choose_search_settings(self.job).items()}
+            self._take(settings, "else the mask search would have too few tokens")
 
     def choose_grace_steps(self) -> None:
         """A long trial is not judged before a quarter of its steps, when it is still in its warmup."""

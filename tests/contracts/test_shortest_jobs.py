@@ -22,6 +22,8 @@ from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from tests.pooling_models import make_decisions, make_rows, save_model
 from tests.support.base_model import untrained_model_folder
+from tests.unit.components.pruning.test_keep_heads import qwen2  # noqa: F401  a fixture
+from tests.unit.models.loading.test_prequantized import write_bnb_model
 
 FIELDS = (
     *("data.eval.split", "data.max_length", "train.global_batch_size", "train.learning_rate"),
@@ -33,6 +35,7 @@ THINKING_TEMPLATE = (
     "{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}"
     "{% if enable_thinking is false %}{{ '<think>\\n\\n</think>\\n\\n' }}{% endif %}{% endif %}"
 )
+PRUNE = {"name": "prune", "multiple_of": 8}
 GRPO = {"name": "grpo", "rewards": ["exact_match"], "max_completion_length": 16}
 
 
@@ -77,6 +80,8 @@ CASES = {
     "kto": ("chat", "votes", {"method": "kto"}, (0.1, 64, 8, 1e-4, 2, 5, None, True), ["loss"], {}),
     "reward": ("chat", "pairs", {"method": "reward"}, (0.1, 64, 8, 5e-4, 2, 5, None, True), [], {}),
     "grpo": ("chat", "200 sums", {"method": GRPO}, (0.1, 80, 32, 1e-5, 3, 14, None, False), SHORT, {}),
+    "prune": ("chat", "200 sums", {"method": PRUNE}, (0.1, 64, 8, 1e-3, 5.37, 12, 3, True), SHORT, {}),
+    "distill": ("chat", "200 sums", {"method": "distill"}, (0.1, 64, 8, 1e-3, 5.37, 12, 3, True), SHORT, {}),
     "embedder on labels": (
         *("embedder", "labels", {}, (0.2, 1024, 32, 3e-5, 10, None, None, False), ["decision"]),
         {"method.name": "embed", "adapter.name": "full", "data.train.0.mapping.name": "decision"},
@@ -105,6 +110,8 @@ def read(job, *keys):
 def test_the_shortest_job_gets_the_generated_values(make_job, tiny_model, tmp_path, case):
     kind, rows, written, values, tasks, others = CASES[case]
     model = save_model(tmp_path / "embedder", "encoder") if kind == "embedder" else tiny_model
+    if case == "distill":
+        written = {"method": {"name": "distill", "teacher": {"source": str(tiny_model)}}}
     job = choose_values(make_job(ROWS[rows], model=model, **written))
 
     assert read(job, *FIELDS) == values
@@ -200,6 +207,41 @@ def test_a_model_gets_what_it_needs(make_job, tmp_path):
     assert choose_values(make_job(ROWS["30 sums"], model=thinker)).model.chat_template_kwargs == NO_THINKING
     reasoned = [row | {"completion": f"<think>\nAdd one.\n</think>\n\n{row['completion']}"} for row in ROWS["30 sums"]]
     assert choose_values(make_job(reasoned, model=thinker)).model.chat_template_kwargs == {}
+
+
+def test_a_plan_takes_the_value_that_its_warning_would_name(make_job, qwen2):  # noqa: F811
+    method = {"name": "atp", "remaining": 0.6, "multiple_of": 8}
+    job = make_job(ROWS["30 sums"], model=qwen2, method=method, train={"optim": "schedule_free_adamw"})
+    keys = ("method.keep_heads", "method.schedule", "method.search_fraction", "train.lr_scheduler_type.name")
+    chosen = choose_values(job)
+    assert read(chosen, *keys) == (True, "progressive", 1, "constant")
+    assert not [warning for warning in make_plan(chosen).warnings if "set `" in warning]
+
+    written = choose_values(job.changed({"method.keep_heads": False, "method.schedule": "at once"}))
+    assert read(written, *keys[:2]) == (False, "at once")
+
+
+def test_an_embedder_reads_as_much_as_it_can_and_trains_the_dimensions_that_it_keeps(make_job, tmp_path):
+    model = save_model(tmp_path / "embedder", "decoder")
+    write_json(model / "sentence_bert_config.json", {"max_seq_length": 2048})
+    write_json(model / "config_sentence_transformers.json", {"truncate_dim": 8})
+    rows = [{"query": f"room {n}", "document": f"page {n} " * (1 if n else 200)} for n in range(20)]
+    job = choose_values(make_job(rows, model=model))
+    assert read(job, "data.max_length", "method.matryoshka_dims") == (2048, [8])
+
+
+def test_lora_keeps_weights_that_are_stored_in_4_bits(make_job, wide_model, tmp_path):
+    job = make_job(ROWS["30 sums"], model=write_bnb_model(wide_model, tmp_path / "packed"))
+    assert choose_values(job).model.quantization == "nf4"
+    assert choose_values(job.changed({"adapter": "full"})).model.quantization is None
+
+
+def test_every_label_is_scored(make_job, tmp_path):
+    rows = [{"prompt": f"Room {n}?", "completion": ("free", "taken")[n % 2]} for n in range(1100)]
+    rows[1]["completion"] = "closed"
+    data = {"eval": str(write_jsonl(tmp_path / "held.jsonl", rows))}
+    job = choose_values(make_job([row | {"prompt": row["prompt"][1:]} for row in rows[:40]], data=data))
+    assert job.evaluate.max_examples == 1000 and not any("no scored row" in one for one in make_plan(job).warnings)
 
 
 def test_a_sweep_gets_its_jobs_values_but_for_what_its_space_decides(make_job):

@@ -136,6 +136,10 @@ class PruningMethod(Method):
         """Whether the budget is tightened in stages."""
         return False
 
+    @property
+    def removes_much_at_once(self) -> bool:
+        return not self.is_progressive and self.remaining < 1 - MAX_REMOVED_AT_ONCE - 1e-9
+
     def with_masks(self) -> PruningMethod:
         """The method whose callback chooses this one's masks."""
         return self.model_copy(update={"recovery": "masked"})
@@ -236,7 +240,7 @@ class PruningMethod(Method):
         if self.shape == "hetero":
             problem = "method.shape: plain `transformers` and vLLM cannot load a `hetero` model"
             warnings += [f"{problem}; they need `uniform` or `padded`"]
-        if not self.is_progressive and self.remaining < 1 - MAX_REMOVED_AT_ONCE - 1e-9:
+        if self.removes_much_at_once:
             problem = f"method: {1 - self.remaining:.0%} of the prunable weights are removed at once"
             warnings += [f"{problem}; above a third, quality drops: {self.GRADUAL_HINT}"]
         return tuple(warnings)
