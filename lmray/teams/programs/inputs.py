@@ -19,6 +19,7 @@ API_HINTS = {
     "`method: dpo`": '`"method": {"type": "dpo"}`',
     "`method: sft`": '`"method": {"type": "supervised"}`',
     "raise `data.max_length`, or set `data.over_long: truncate`": "shorten the rows",
+    "`data.over_long=drop` leaves out such rows; or raise `data.max_length`, if the model has room": "shorten the row",
     "raise `data.max_length`": "shorten or split those rows",
     "lower `data.max_length`": "use shorter rows",
     "in `data.max_length`": "in the length that is trained",

@@ -31,8 +31,7 @@ from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.text import Text
-from lmray.data.own_split import find_group, find_own_split, find_ratings, inspect_held_out
-from lmray.data.source_rows import open_rows
+from lmray.data.own_split import find_own_split, find_ratings, inspect_held_out
 from lmray.data.spec import READER_FIELDS, DataSource
 from lmray.data.spellings import quote_labels
 from lmray.errors import DataError
@@ -45,9 +44,9 @@ SHEET_HINT = '`"lmray": {"sheet": "NAME"}`'
 
 def make_sources(
     locations: Sequence[str], request: FineTuningRequest, warn: Callable[[str], None]
-) -> tuple[list[dict[str, Any]], bool]:
-    """The entries of `data` for the training file and a validation file, and whether their answers are labels. Rows may
-    embed images but not name files. `warn` is told of guessed columns. Raises DataError."""
+) -> list[dict[str, Any]]:
+    """The entries of `data` for the training file and a validation file. Rows may embed images but not name files.
+    `warn` is told of guessed columns. Raises DataError."""
     named = _map_columns(request.lmray.columns or DataColumns())
     reading = request.lmray.model_dump(include=READER_FIELDS)
     sources = list[GuessedSource]()
@@ -62,32 +61,21 @@ def make_sources(
         sources.append(GuessedSource(DataSource(source=location, mapping=mapping, **reading), mapping, rows))
 
     sources = _divide_rows(sources, warn)
-    has_labels = False
     if request.method.type == "supervised":
         sources, labels = apply_labels(sources, decides=False)
-        has_labels = bool(labels.choices)
-        _pass_on_warnings(labels.notes, warn)
+        pass_on_warnings(labels.notes, warn)
         ratings = find_ratings(sources[0].mapping, sources[0].rows)
-        if ratings and not has_labels:
+        if ratings and not labels.choices:
             names = quote_labels([column.name for column in ratings])
             warn(f"{names} may rate the answers, but every row is trained; remove the rows with bad answers")
-    return [_make_entry(one.source, one.mapping, request, warn) for one in sources], has_labels
-
-
-def find_group_column(entry: dict[str, Any], warn: Callable[[str], None]) -> str | None:
-    """The column that a split of the training file's `entry` is grouped by, if it has one."""
-    source = DataSource.model_validate(entry)
-    assert source.mapping is not None
-    by, notes = find_group([source], find_roles(source.mapping, take_sample(open_rows(source, "train").rows)))
-    _pass_on_warnings(notes, warn)
-    return by
+    return [_make_entry(one.source, one.mapping, request, warn) for one in sources]
 
 
 def _divide_rows(sources: Sequence[GuessedSource], warn: Callable[[str], None]) -> list[GuessedSource]:
     """The training file without the rows that a column holds out. These are validated on, if there is no other file."""
     training, *validation = sources
     own = find_own_split([training.source])
-    _pass_on_warnings(own.notes, warn)
+    pass_on_warnings(own.notes, warn)
     if own.held_out:
         warn(f"only the rows that the column {quote_labels(own.train[0].filter or ())} marks for training are trained")
     if own.held_out and not validation:
@@ -97,7 +85,7 @@ def _divide_rows(sources: Sequence[GuessedSource], warn: Callable[[str], None]) 
     return [replace(training, source=own.train[0]), *validation]
 
 
-def _pass_on_warnings(notes: Sequence[str], warn: Callable[[str], None]) -> None:
+def pass_on_warnings(notes: Sequence[str], warn: Callable[[str], None]) -> None:
     """Their hints are left out where they name what only a job file has."""
     for note in notes:
         if note.startswith("warning"):

@@ -54,8 +54,8 @@ def validate(
         message = inputs.redact(str(error))[:MAX_MESSAGE_CHARS]
         return Validation(error=JobError(code=f"invalid_{param or 'job'}", message=message, param=param))
 
-    lines = list(draft.notes)
-    warnings = list(draft.warnings)
+    lines = list(map(inputs.redact, draft.notes))
+    warnings = list(map(inputs.redact, draft.warnings))
     longest = report.value["data"]["tokens_max"]
     if record.served_length and longest > record.served_length:
         found = f"the longest row has {longest} tokens, and this endpoint serves {record.served_length}"

@@ -11,9 +11,8 @@ import pytest
 
 from lmray.config import Document, dump
 from lmray.errors import CapacityError
-from lmray.job import decode_job, load
+from lmray.job import TrainJob, decode_job
 from lmray.models.loading.load import load_config
-from lmray.new.train import scaffold_train_job
 from lmray.preflight import check_training
 from lmray.serve.prepare import prepare_models
 from lmray.teams.fine_tuning.record import Validation
@@ -45,17 +44,14 @@ def get_job(validation: Validation):
 
 
 @pytest.mark.parametrize("count", [pytest.param(12, marks=pytest.mark.slow), 60])
-def test_auto_is_what_lmray_new_chooses(endpoint, tiny_model, tmp_path, count):
+def test_auto_is_what_a_plan_chooses(endpoint, tiny_model, tmp_path, count):
     (data := tmp_path / "train.jsonl").write_bytes(to_jsonl(chat_rows(count)))
-    (path := tmp_path / "job.yaml").write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="n").text)
     validation = check(endpoint, data.read_bytes())
-    job, generated = get_job(validation), choose_values(load(path))
-    assert job.global_batch_size == generated.global_batch_size
 
-    # The generated file leaves its hardware open, which the endpoint knows.
-    placed = job.resize_micro_batch(job.micro_batch_size) | {"train.global_batch_size": None}
-    placed |= {"resources.gpus_per_worker": 0, "data.over_long": "drop", "train.save_steps": job.train.save_steps}
-    ours, theirs = dump(job), dump(generated.changed(placed))
+    # The shortest job leaves its hardware open, which the endpoint knows.
+    shortest = TrainJob(name="n", model=str(tiny_model), data=str(data), resources={"gpus_per_worker": 0})
+    ours = dump(get_job(validation))
+    theirs = dump(choose_values(shortest))
     del ours["data"]["train"], theirs["data"]["train"]
     for section in ("data", "method", "adapter", "sharding", "train", "evaluate", "resources"):
         assert ours[section] == theirs[section], section
@@ -236,6 +232,15 @@ def test_chosen_answers_of_pairs_are_trained_and_long_rows_are_named(endpoint):
     assert get_job(validation).data.train[0].mapping.use == "chosen"
     assert any("this endpoint serves 256" in warning for warning in validation.warnings)
     assert not any("`data." in line for line in (*validation.lines, *validation.warnings))
+
+
+def test_no_row_that_fits_is_dropped_and_a_longer_one_fails_the_job(endpoint):
+    rows = [{"prompt": f"{n}?", "completion": f"is {n}"} for n in range(120)]
+    job = get_job(check(endpoint, to_jsonl([*rows, {"prompt": "長" * 200, "completion": "long"}])))
+    assert job.data.max_length > 600
+
+    error = check(endpoint, to_jsonl([*rows, {"prompt": "長" * 2000, "completion": "long"}])).error
+    assert "train.jsonl:121" in error.message and "`data." not in error.message
 
 
 def test_default_max_length_is_capped_at_the_models_context(tiny_model, tmp_path):
