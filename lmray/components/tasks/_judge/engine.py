@@ -17,8 +17,10 @@ from lmray.errors import ArtifactError, ConfigError, ContextLengthError
 from lmray.inference.engines._native.loading import load_opened_model
 from lmray.inference.engines.base import EngineConfig, Placement, Request, SamplingParams
 from lmray.inference.engines.native import Native
+from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import get_stop_token_ids, load_config, load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.models.loading.tokenizer import has_thinking_switch
 from lmray.models.precision import resolve_dtype
 from lmray.models.rope import get_max_positions
 
@@ -40,6 +42,8 @@ def find_judge_model(config: JudgeConfig, storage: str | None) -> JudgeModel:
     """Raises ArtifactError for an unusable model, and ConfigError for its chat template or too few positions."""
     try:
         resolved = find_model(config.model, storage=storage, weights=False)
+        if has_thinking_switch(resolved.folder):  # it would spend `max_tokens` on thinking, and give no verdict
+            resolved = resolved.with_chat(ChatSettings(kwargs={"enable_thinking": False}))
         model_config = load_config(resolved.folder)
         tokenizer = load_tokenizer(resolved.folder, chat=False)
     except ArtifactError as error:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from lmray.components.tasks._judge.chat import ChatJudge, ChatReply
 from lmray.components.tasks._judge.config import JudgeConfig
-from lmray.components.tasks._judge.engine import EngineJudge
+from lmray.components.tasks._judge.engine import EngineJudge, find_judge_model
 from lmray.components.tasks._judge.plan import hash_judge, hide_credentials, name_judge
 from lmray.components.tasks._judge.pool import REJECTED, UNANSWERED, Outcome, PendingRequest, RequestPool
 from lmray.components.tasks._judge.prompts import MAX_RATING, MIN_RATING, JudgeItem, make_prompts, parse_verdict
@@ -84,6 +84,8 @@ class JudgeSession:
         """The parameters that the server rejected, and that were renamed or left out for the replies so far."""
         fields = dump_for_run_key(config)
         settings = [fields[name] for name in ("server", "engine", "quantization", "max_tokens")]
+        if config.url is None and (chat := find_judge_model(config, storage).resolved.chat):
+            settings.append(chat.to_record())
         self._identity = sha256_json([hash_judge(config, storage), settings])
         self._cached = _read_replies(cache) if cache else {}
         self._judge: ChatJudge | EngineJudge | None = None
