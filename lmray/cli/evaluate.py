@@ -34,7 +34,11 @@ Targets = Annotated[
 ]
 Data = Annotated[list[str] | None, typer.Option(help="Evaluation data: a file, glob, folder or pypi:PACKAGE.")]
 Tasks = Annotated[
-    str, typer.Option(help="Comma-separated tasks, with settings after a colon: `bleu:tokenize=char,loss`.")
+    str,
+    typer.Option(
+        help="Comma-separated tasks, with settings after a colon: `bleu:tokenize=char,loss`. Default: by the kind of "
+        "the answers."
+    ),
 ]
 MappingOption = Annotated[
     str | None, typer.Option(help="Data format: a mapping's name, or columns like `prompt=question,completion=answer`.")

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import re
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,16 +11,12 @@ from typing import Any
 import torch
 
 from lmray.common.logs import get_logger
-from lmray.config import Document, decode, dump, set_value
+from lmray.config import Document, decode, set_value
 from lmray.config.plugins import allow_plugins
 from lmray.config.reader import parse_value
-from lmray.data.base import Mapping
-from lmray.data.fields import has_field
-from lmray.data.guess import describe_columns, read_head
-from lmray.errors import ArtifactError, ConfigError, LmrayError
-from lmray.evaluate.prepare import choose_max_new_tokens
+from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.evaluate.row_choice import choose_scored_rows
 from lmray.job import EvaluateJob
-from lmray.job.origins import find_trained_mapping, join_mappings, list_origins
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
 from lmray.models.saved import SavedBase, SavedModel, is_saved_folder
 from lmray.store.artifacts.artifact import KINDS, Artifact, Artifacts
@@ -44,7 +38,8 @@ class EvaluateCommand:
     targets: Sequence[str]
     """`base`, artifacts, folders of adapters or models, or chat servers."""
     tasks: str
-    """Such as `json_match,loss`; fields follow a colon: `bleu:tokenize=char`, `lm_eval:tasks=[arc_easy,hellaswag]`."""
+    """Such as `json_match,loss`; fields follow a colon: `bleu:tokenize=char`, `lm_eval:tasks=[arc_easy,hellaswag]`.
+    Empty: by the kind of the answers."""
     data: Sequence[str]
     """May be empty if every task brings its own data."""
     model: str | None = None
@@ -88,21 +83,16 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
     if not args.model:
         for target, source in _find_other_bases(saved, model["source"]).items():
             fields[target] = {**fields[target], "model": source}
+    sources: list[dict[str, Any]] = [{"source": source} for source in args.data]
     if args.mapping:
-        sources = [{"source": source, "mapping": _parse_mapping(args.mapping)} for source in args.data]
-    else:
-        sources = [_read_as_trained(source, targets) for source in args.data]
-    held_out: dict[str, Any] = {"split": args.split, "by": args.by} if args.split is not None else {"sources": sources}
-    held_out |= {"by_prompt": True} if args.by_prompt else {}
-    if args.split is not None and args.by is None and not args.by_prompt:
-        held_out["by"] = _find_group_column(targets, args.data)
-    if args.split is not None and _was_split(targets, "by_content", "by content"):
-        held_out["by_content"] = True
-    if args.stratify or (args.split is not None and _was_split(targets, "stratify", "by label")):
-        held_out["stratify"] = True
+        sources = [source | {"mapping": _parse_mapping(args.mapping)} for source in sources]
+    held_out: dict[str, Any] = {"sources": sources} if args.split is None else {"split": args.split}
+    options = {"by": args.by, "by_prompt": args.by_prompt, "stratify": args.stratify}
+    held_out |= {name: value for name, value in options.items() if value}
     limits = {"max_examples": args.max_examples, "max_new_tokens": args.max_new_tokens}
     limits |= {"engine": args.engine and _parse_component("--engine", args.engine)}
     tasks = [_parse_component("--tasks", text) for text in re.split(r",(?![^\[]*\])", args.tasks) if text.strip()]
+    limits |= {"tasks": tasks or None}
     data = {"train": sources, "eval": held_out} | ({"bad_rows": "skip"} if skips_bad_rows else {})
     tree = {
         "kind": "evaluate",
@@ -110,34 +100,22 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         "model": model,
         **({"data": data} if sources else {}),
         "targets": [{"label": label, **fields[target]} for label, target in zip(labels, named, strict=True)],
-        "evaluate": {"tasks": tasks} | {key: value for key, value in limits.items() if value is not None},
+        "evaluate": {key: value for key, value in limits.items() if value is not None},
         "resources": {"gpus_per_worker": args.gpus or 0},
         "unseen_by": _list_compared_with_production(named, saved),
     }
-    if not tasks:
-        decides = any(model.task == "decide" or model.has_head for model in saved.values())
-        hint = "add `--tasks decision`" if decides else "`lmray show tasks` lists them"
-        raise ConfigError("--tasks", "names no task", hint=hint)
+    if not tasks and not sources:
+        raise ConfigError("--data", "none given", hint="add `--data FILE`, or `--tasks` that bring their own data")
     with allow_plugins():
         job = decode(EvaluateJob, Document("command line", tree))
     if args.gpus is None and job.engine is not None and job.engine.spans_gpus:
         job = job.changed({"resources.gpus_per_worker": torch.cuda.device_count()})
-    return _fit_limit(job, args.data) if args.max_new_tokens is None else job
 
-
-def _fit_limit(job: EvaluateJob, sources: Sequence[str]) -> EvaluateJob:
-    """`job`, with a `max_new_tokens` that cuts off no right answer."""
     try:
-        for source in sources:  # without the data, the Hub need not be asked for a tokenizer
-            read_head(source, split="validation")
-        limit = choose_max_new_tokens(job)
-    except LmrayError:
-        # The run reports the error. If only its worker can read the model or the data, it warns of a limit too low.
-        return job
-    if limit == job.evaluate.max_new_tokens:
-        return job
-    logger.info(f"--max-new-tokens: {limit}, to leave room for the longest reference")
-    return job.model_copy(update={"evaluate": job.evaluate.model_copy(update={"max_new_tokens": limit})})
+        return choose_scored_rows(job)
+    except (ConfigError, DataError) as error:  # the command takes no overrides
+        error.hint = error.hint and re.sub(r"'data\.train\.\d+\.mapping=", "--mapping '", error.hint)
+        raise
 
 
 def _parse_server(text: str) -> dict[str, object]:
@@ -167,62 +145,6 @@ def _list_compared_with_production(targets: Sequence[str], saved: dict[str, Save
     if len(set(targets) - {BASE}) < 2 or not any(target.endswith("@production") for target in versions):
         return []
     return sorted({version.ref for version in versions.values()})
-
-
-def _was_split(targets: Sequence[str], setting: str, manner: str) -> bool:
-    """Whether a target was trained with this `setting` of its split. Another split would hold some of its training
-    rows."""
-    trained = sorted(set(targets) - {BASE})
-    alike = [target for target in trained if any(origin.get(setting) for origin in list_origins(target))]
-    if not alike:
-        return False
-
-    logger.info(f"--split: {manner}, as in the training of {', '.join(alike)}")
-    if others := [target for target in trained if target not in alike]:
-        found = f"{', '.join(others)} had no split {manner}, and may have been trained on some of these rows"
-        logger.warning(f"{found}; compare the targets on a test file")
-    return True
-
-
-def _find_group_column(targets: Sequence[str], sources: Sequence[str]) -> str | None:
-    """The column whose groups the targets' training kept together, if there is only one, and `sources` have it. Warns
-    if a target was split in another way."""
-    trained = sorted(set(targets) - {BASE})
-    columns = [next((one["by"] for one in list_origins(target) if one.get("by")), None) for target in trained]
-    known = sorted(set(filter(None, columns)))
-    if not known:
-        return None
-
-    column = known[0]
-    heads = (read_head(source)[1] for source in sources)
-    is_usable = len(known) == 1 and all(any(has_field(row.value, column) for row in head) for head in heads)
-    if is_usable:
-        logger.info(f"--split: by the groups of column `{column}`, as in training")
-    if not is_usable or None in columns:
-        found = f"the split cannot be that of every target's training, of which one went by column `{column}`"
-        logger.warning(f"{found}, so a target may have been trained on some rows; compare the targets on a test file")
-    return column if is_usable else None
-
-
-def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:
-    """`source`, with the mapping of the targets' training data. Raises ConfigError if they would read it differently:
-    whichever mapping was taken would favor its own target."""
-    mappings: dict[str, Mapping] = {}
-    for target in sorted(set(targets) - {BASE}):
-        if (mapping := find_trained_mapping(source, target)) is not None:
-            mappings[target] = mapping
-    if not mappings:
-        return {"source": source}
-
-    _, head = read_head(source, split="validation")
-    shared = join_mappings(source, list(mappings.values()))
-    if shared is None:
-        options = [f"`--mapping {shlex.quote(json.dumps(dump(one), ensure_ascii=False))}`" for one in mappings.values()]
-        found = f"{' and '.join(mappings)} were trained with different mappings, and all targets get the same rows"
-        raise ConfigError(f"--data {source}", found, hint=f"add {' or '.join(dict.fromkeys(options))}")
-
-    logger.info(f"{source}: read like the training data of {', '.join(mappings)}, {describe_columns(shared, head[0])}")
-    return {"source": source, "mapping": dump(shared)}
 
 
 def _make_labels(targets: Sequence[str]) -> list[str]:

@@ -98,6 +98,8 @@ class EvalData:
     sources: Sequence[int] = ()
     """For each tokenized example of `rows`, its index in `examples`. With it, a decision model's loss is that of its
     own question."""
+    as_read: Sequence[Example] = ()
+    """The examples as the data has them, if `examples` have got the system message of the targets' call."""
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import nsmallest
-from pathlib import Path
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
@@ -40,18 +39,29 @@ from lmray.evaluate.evaluator import (
     tokenize_choices,
 )
 from lmray.evaluate.groups import check_group_columns
-from lmray.evaluate.lengths import Lengths, count_room, find_limit_warning, measure_lengths, suggest_limit
+from lmray.evaluate.lengths import Lengths, find_limit_warning, measure_lengths
+from lmray.evaluate.model_choice import (
+    NO_THINKING,
+    choose_engine_length,
+    choose_max_length,
+    choose_max_new_tokens,
+    list_calls,
+    list_thinking_models,
+    supply_trained_message,
+)
 from lmray.evaluate.recheck import resolve_versions
 from lmray.evaluate.references import keep_references, select_few_shot_pool
 from lmray.evaluate.retention import check_retention, tokenize_retention
 from lmray.evaluate.retrieval import check_queries
+from lmray.evaluate.row_choice import choose_scored_rows
 from lmray.evaluate.seen_rows import count_seen, leave_out_seen
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.episodes.chat import FEATURES
 from lmray.job import EvaluateJob, Target
-from lmray.job.choices import choose_scored_rows
+from lmray.job.choices import record_choices
 from lmray.job.groups import list_group_columns
-from lmray.models.call import ModelCall
+from lmray.job.stored import has_key
+from lmray.models.chat import ChatSettings
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
@@ -74,6 +84,8 @@ logger = get_logger(__name__)
 class PreparedEvaluation:
     """Everything an evaluation needs before weights are loaded."""
 
+    job: EvaluateJob
+    """The job with the values that it left to the plan. Its `choices` name them."""
     model: ResolvedModel
     models: Mapping[str, ResolvedModel]
     """Each local target's model by label: `model`, or the target's own."""
@@ -95,10 +107,19 @@ class PreparedEvaluation:
 
 
 def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
-    """Resolve the models and read the data. Raises DataError without held-out data, ArtifactError for an unknown or
-    mismatched adapter or a loss over another tokenizer, and ConfigError if `data.max_length` exceeds a context length
-    or the engine cannot run the job."""
-    job = choose_scored_rows(job)
+    """Resolves the models, reads the data, and chooses what `job` leaves open.
+
+    Raises:
+        DataError: There is no held-out data, or a row exceeds the context.
+        ArtifactError: An adapter is unknown or does not match, or a loss is over another tokenizer.
+        ConfigError: `data.max_length` exceeds a context length, or the engine cannot run the job.
+    """
+    prepared = _prepare_targets(choose_scored_rows(job))
+    chosen = prepared.job.with_choices(replace(prepared.job.choices, are_made=True))
+    return replace(prepared, job=chosen)
+
+
+def _prepare_targets(job: EvaluateJob) -> PreparedEvaluation:
     if job.evaluate.is_pooling:
         return _prepare_retrieval(job)
     for target in job.targets:
@@ -131,6 +152,7 @@ def _prepare_language_models(
         _warn_of_unread(job, examples, base)
         examples = keep_references(job.data_kind, job.evaluate.tasks, examples)
         examples = leave_out_seen(job, examples)
+    job, base, resolved = _turn_off_thinking(job, base, resolved, examples)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {}
     for target in job.local_targets:
@@ -163,26 +185,68 @@ def _prepare_language_models(
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
     check_group_columns(job, examples.eval)
-    for label, adapter in found.items():
-        name = models[label].source if adapter is None else adapter.name
-        _warn_of_other_system_message(name, (adapter or models[label]).folder, examples.eval)
+    calls = list_calls(models, found)
+    job, scored = supply_trained_message(job, examples.eval, calls)
     _check_few_shot(job)
     for judge in find_judges(job.evaluate.tasks):
         check_judge(judge, job.storage)
     tokenizer, tokenizers = _load_tokenizers(job, base, models, examples)
+    for label in tokenizers:
+        job = _drop_chosen_loss(job)
+        _check_no_task_counts_tokens(job, models[label], base)
     is_test_file = job.data and job.data.eval and job.data.eval.sources == job.data.train  # from `lmray evaluate`
     trained = () if is_test_file else examples.train
     check_retention(job.evaluate.tasks, tokenizer, trained, stop_token_ids=read_stop_token_ids(base.folder))
-    held_out = _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs)
-    seen_rows = count_seen(job, examples.eval, models, found)
-    few_shot_pool = examples.train
-    if any(target.num_fewshot for target in job.targets):
-        few_shot_pool = select_few_shot_pool(job.data_kind, few_shot_pool)
     context = _find_context(job, base, models)
-    prepared = PreparedEvaluation(base, models, tokenizer, held_out, few_shot_pool, tokenizers, seen_rows, context)
+    if job.local_targets and episode_task is None:  # the length of an episode is part of its task
+        job = choose_max_length(job, tokenizer, scored, base.folder, context)
+    held_out = _tokenize_held_out(job, scored, tokenizer, base, packs=packs)
+    if scored is not examples.eval:
+        held_out = replace(held_out, as_read=examples.eval)
+
+    seen_rows = count_seen(job, examples.eval, models, found)
+    pool = examples.train
+    if any(target.num_fewshot for target in job.targets):
+        pool = select_few_shot_pool(job.data_kind, pool)
+    prepared = PreparedEvaluation(job, base, models, tokenizer, held_out, pool, tokenizers, seen_rows, context)
+    if "max_new_tokens" not in job.evaluate.model_fields_set:
+        prepared = replace(prepared, job=choose_max_new_tokens(job, _measure_all_lengths(job, prepared), calls))
     if job.engine is not None:
-        _check_engine(job, prepared, found, has_images=examples.has_images)
+        prepared = _fit_engine(prepared, found, has_images=examples.has_images)
     return prepared
+
+
+def _turn_off_thinking(
+    job: EvaluateJob, base: ResolvedModel, resolved: Mapping[str, ResolvedModel], examples: DatasetSplits
+) -> tuple[EvaluateJob, ResolvedModel, Mapping[str, ResolvedModel]]:
+    """The arguments, with thinking off in each untuned model that would spend its tokens on that."""
+    thinkers = list_thinking_models(job, base, resolved, examples)
+    if base in thinkers:
+        spec = job.model.model_copy(update={"chat_template_kwargs": NO_THINKING})
+        line = "chosen     model.chat_template_kwargs: {enable_thinking: false}; no row has reasoning"
+        job = record_choices(job, job.model_copy(update={"model": spec}), [line])
+        base = find_job_model(job)
+
+    models = dict(resolved)
+    for target in job.local_targets:
+        model = resolved[target.label]
+        if target.model is not None and model in thinkers:
+            chat = ChatSettings(kwargs=NO_THINKING)
+            models[target.label] = model.with_chat(chat, trust_remote_code=job.model.trust_remote_code)
+            line = f"chosen     enable_thinking: false for `{target.label}`; no row has reasoning"
+            job = record_choices(job, job, [line])
+    return job, base, models
+
+
+def _drop_chosen_loss(job: EvaluateJob) -> EvaluateJob:
+    """`job` without the task `loss`, if the plan has chosen it beside another. It does not compare two tokenizers."""
+    tasks = tuple(task for task in job.evaluate.tasks if task.needs != "loss")
+    if not has_key(job.choices.keys, "evaluate.tasks") or len(tasks) in (0, len(job.evaluate.tasks)):
+        return job
+
+    lines = tuple(line.replace("evaluate.tasks: [loss, ", "evaluate.tasks: [") for line in job.choices.lines)
+    job = job.model_copy(update={"evaluate": job.evaluate.model_copy(update={"tasks": tasks})})
+    return job.with_choices(replace(job.choices, lines=lines))
 
 
 def _prepare_with_embedders(
@@ -202,11 +266,16 @@ def _prepare_with_embedders(
             spec = job.model.model_copy(update={"source": base.source, "prompts": {}})
             of_others = of_others.model_copy(update={"model": spec})
         prepared = _prepare_language_models(of_others, base, language_models)
+        chosen = {"data": prepared.job.data, "evaluate": prepared.job.evaluate}
+        if of_others.model is job.model:
+            chosen["model"] = prepared.job.model
+        job = job.model_copy(update=chosen).with_choices(prepared.job.choices)
     else:
         prepared = _prepare_decision_rows(job, next(iter(embedders.values()), base))
 
-    seen_rows = {**prepared.seen_rows, **count_seen(job, prepared.held_out.examples, embedders, {})}
-    return replace(prepared, models={**prepared.models, **embedders}, seen_rows=seen_rows)
+    examples = prepared.held_out.as_read or prepared.held_out.examples
+    seen_rows = {**prepared.seen_rows, **count_seen(job, examples, embedders, {})}
+    return replace(prepared, job=job, models={**prepared.models, **embedders}, seen_rows=seen_rows)
 
 
 def _prepare_decision_rows(job: EvaluateJob, model: ResolvedModel) -> PreparedEvaluation:
@@ -220,23 +289,7 @@ def _prepare_decision_rows(job: EvaluateJob, model: ResolvedModel) -> PreparedEv
     check_tasks(job.evaluate.tasks, examples.eval)
     check_group_columns(job, examples.eval)
     _check_few_shot(job)
-    return PreparedEvaluation(model, {}, None, EvalData(examples.eval, ()), examples.train)
-
-
-def _warn_of_other_system_message(name: str, folder: Path, examples: Sequence[Example]) -> None:
-    """All targets are scored on the same rows, whereas an endpoint gives each version its own system message."""
-    call = ModelCall.from_folder(folder)
-    if call is None or call.system_message is None:
-        return
-
-    trained = {"role": "system", "content": call.system_message}
-    num_others = sum(example.messages[0] != trained for example in examples if example.messages)
-    if num_others:
-        logger.warning(
-            f"`{name}` was trained with a system message that {num_others:,} of the {len(examples):,} rows do "
-            "not have. They are scored as they are, so an app that leaves the message to the endpoint may get better "
-            "answers; the run's report has the message"
-        )
+    return PreparedEvaluation(job, model, {}, None, EvalData(examples.eval, ()), examples.train)
 
 
 def _load_tokenizers(
@@ -257,7 +310,6 @@ def _load_tokenizers(
             continue
         own = load(model)
         if hash_tokenizer(own) != hash_tokenizer(tokenizer):
-            _check_no_task_counts_tokens(job, model, base)
             _fit_tokenizer(job, own, model.source, examples)
             others[label] = own
         if examples.has_images:
@@ -278,12 +330,15 @@ def _fit_tokenizer(job: EvaluateJob, tokenizer: PreTrainedTokenizerBase, source:
 
 def _fit_default_length(job: EvaluateJob, context_lengths: Sequence[int | None]) -> EvaluateJob:
     """`job`, with the default of `data.max_length` lowered to the shortest context. The default is told by its value,
-    since a submitted job spells out every field. Episodes keep it: there it is part of the task."""
+    since a gate's job spells out every field. Episodes keep it: there it is part of the task."""
     default = DataSpec.model_fields["max_length"].default
     if job.data is None or job.data.max_length != default or find_episode_task(job.evaluate.tasks):
         return job
-    data = job.data.model_copy(update={"max_length": min([default, *filter(None, context_lengths)])})
-    return job.model_copy(update={"data": data})
+    length = min([default, *filter(None, context_lengths)])
+    if length == default:
+        return job
+    fitted = job.model_copy(update={"data": job.data.model_copy(update={"max_length": length})})
+    return record_choices(job, fitted, [])
 
 
 def measure_target_lengths(job: EvaluateJob, prepared: PreparedEvaluation, num_fewshot: int) -> Lengths | None:
@@ -292,20 +347,26 @@ def measure_target_lengths(job: EvaluateJob, prepared: PreparedEvaluation, num_f
     return measure_lengths(prepared.tokenizer, prepared.held_out.examples, job.evaluate, shots, prepared.context)
 
 
-def find_length_warning(job: EvaluateJob, prepared: PreparedEvaluation) -> str | None:
-    """The warning if `evaluate.max_new_tokens` is below the longest reference, or far beyond it."""
-    if not job.local_targets or prepared.tokenizer is None:  # a server is asked again with a higher limit
-        return None
+def _measure_all_lengths(job: EvaluateJob, prepared: PreparedEvaluation) -> list[Lengths]:
+    """The lengths in each tokenizer of the targets, with the most few-shot examples."""
     num_fewshot = max(target.num_fewshot for target in job.targets)
     by_tokenizer = (prepared, *map(prepared.for_target, prepared.tokenizers))
-    measured = filter(None, (measure_target_lengths(job, one, num_fewshot) for one in by_tokenizer))
-    lengths = max(measured, key=lambda one: one.longest_completion, default=None)
+    return list(filter(None, (measure_target_lengths(job, one, num_fewshot) for one in by_tokenizer)))
+
+
+def find_length_warning(prepared: PreparedEvaluation) -> str | None:
+    """The warning if a written `evaluate.max_new_tokens` is below the longest reference, or far beyond it."""
+    job = prepared.job
+    if not job.local_targets or prepared.tokenizer is None:  # a server is asked again with a higher limit
+        return None
+    lengths = max(_measure_all_lengths(job, prepared), key=lambda one: one.longest_completion, default=None)
     if lengths is not None and len(job.local_targets) < len(job.targets):  # a server may reason before it answers
         lengths = replace(lengths, may_reason=True)
 
-    # The limit may be for a long row that was left out as seen, so it is not too high.
-    longest_seen = job.evaluate.max_new_tokens if job.unseen_by else 0
-    return find_limit_warning(job.evaluate, lengths, longest_trained=longest_seen, flag="--max-new-tokens")
+    # A chosen limit is not too high, and neither is one that may be for a long row that was left out as seen.
+    is_justified = job.unseen_by or has_key(job.choices.keys, "evaluate.max_new_tokens")
+    longest_trained = job.evaluate.max_new_tokens if is_justified else 0
+    return find_limit_warning(job.evaluate, lengths, longest_trained=longest_trained, flag="--max-new-tokens")
 
 
 def _find_context(job: EvaluateJob, base: ResolvedModel, models: Mapping[str, ResolvedModel]) -> int | None:
@@ -313,39 +374,6 @@ def _find_context(job: EvaluateJob, base: ResolvedModel, models: Mapping[str, Re
     distinct = {model.folder: model for model in models.values() or (base,)}
     contexts = [get_max_positions(open_target_model(job, model, base).load_config()) for model in distinct.values()]
     return min(filter(None, contexts), default=None)
-
-
-def choose_max_new_tokens(job: EvaluateJob) -> int:
-    """Returns a limit with room for the longest reference in every target's tokens, as far as the context and the
-    engine allow. It is never below the job's own, since an untuned model may answer late. Fetches no weights, and
-    raises like `prepare_evaluation`."""
-    args = job.evaluate
-    if job.data is None or all(task.needs != "answers" for task in args.tasks):
-        return args.max_new_tokens
-
-    trust_remote_code = job.model.trust_remote_code
-    base = find_job_model(job, [target.adapter for target in job.targets if target.adapter and target.model is None])
-    data = choose_scored_rows(job).data or job.data
-    splits = read_examples(data, takes_images=base.find_image_processor(trust_remote_code=trust_remote_code))
-    base = apply_plain_template(base, splits, trust_remote_code=trust_remote_code)
-    models = {}
-    for target in job.local_targets:
-        if target.model is not None:
-            model = _resolve_model(job, target, base)
-            models[target.label] = apply_plain_template(model, splits, trust_remote_code=trust_remote_code)
-    check_tasks(args.tasks, splits.eval)
-    tokenizer, others = _load_tokenizers(job, base, models, splits)
-    context = _find_context(job, base, {target.label: models.get(target.label, base) for target in job.local_targets})
-
-    if job.unseen_by:  # which rows `max_examples` picks depends on the seen rows that are left out, so all rows count
-        args = args.model_copy(update={"max_examples": None})
-    by_tokenizer = (measure_lengths(one, splits.eval, args, context=context) for one in (tokenizer, *others.values()))
-    measured = list(filter(None, by_tokenizer))
-    limit = suggest_limit(max((lengths.longest_completion for lengths in measured), default=0))
-    for lengths in measured:
-        if (room := count_room(args, lengths)) is not None:
-            limit = min(limit, room)
-    return max(limit, args.max_new_tokens)
 
 
 def _check_few_shot(job: EvaluateJob) -> None:
@@ -381,13 +409,22 @@ def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
     check_group_columns(job, examples.eval)
     check_queries(job.evaluate.tasks, examples, is_reranker=task == "rerank")
     held_out = EvalData(examples.eval, (), examples.train)
-    return PreparedEvaluation(base, models, None, held_out, (), seen_rows=count_seen(job, examples.eval, models, {}))
+    seen_rows = count_seen(job, examples.eval, models, {})
+    return PreparedEvaluation(job, base, models, None, held_out, (), seen_rows=seen_rows)
 
 
-def _check_engine(
-    job: EvaluateJob, prepared: PreparedEvaluation, adapters: Mapping[str, ResolvedAdapter | None], *, has_images: bool
-) -> None:
-    """Raises ConfigError or ArtifactError unless the engine can run every target. `adapters` are keyed by label."""
+def _fit_engine(
+    prepared: PreparedEvaluation, adapters: Mapping[str, ResolvedAdapter | None], *, has_images: bool
+) -> PreparedEvaluation:
+    """`prepared` with an engine that holds the longest request. `adapters` are keyed by label. Raises ConfigError or
+    ArtifactError unless the engine can run every target."""
+    job = prepared.job
+    positions = get_max_positions(open_target_model(job, prepared.model, prepared.model).load_config())
+    by_tokenizer = (prepared, *map(prepared.for_target, prepared.tokenizers))
+    requests = (request for one in by_tokenizer for request in _list_request_lengths(job, one, positions))
+    longest = max(requests, key=sum, default=(0, 0))
+    job = choose_engine_length(job, sum(longest), prepared.context)
+
     engine = resolve_engine(job)
     if has_images and not engine.supports_images:
         found = f"`{engine.name}` does not take images as configured, and the data has some"
@@ -402,10 +439,8 @@ def _check_engine(
         except ConfigError as error:
             where = f"evaluate.{error.where}" if error.where.startswith("engine") else error.where
             raise ConfigError(where, error.found, allowed=error.allowed, hint=error.hint) from None
-    config = open_target_model(job, prepared.model, prepared.model).load_config()
-    for one in (prepared, *map(prepared.for_target, prepared.tokenizers)):
-        if lengths := list(_list_request_lengths(job, one, get_max_positions(config))):
-            check_engine_length(engine, *max(lengths, key=sum))
+    check_engine_length(engine, *longest)
+    return replace(prepared, job=job)
 
 
 def _list_request_lengths(
@@ -477,7 +512,7 @@ def _tokenize_held_out(
     tokens = tokenize_cached(tokenizer, examples, options)
     if tokens.num_dropped and any(task.needs == "loss" for task in job.evaluate.tasks):
         found = f"{tokens.num_dropped} of {len(examples)} examples are over {job.data.max_length} tokens"
-        logger.warning(f"{found}, and are not in the loss; an evaluation job can raise `data.max_length`")
+        logger.warning(f"{found}, and are not in the loss; without `data.max_length`, it has all that fit the context")
     rows = pack(tokens.examples, max_length=job.data.max_length) if packs else make_unpacked(tokens.examples)
     return EvalData(examples, rows, sources=tokens.examples.sources[rows.example_indices].tolist())
 

@@ -59,6 +59,7 @@ from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.evaluate.versions import make_version_job
 from lmray.inference.engines._native.loading import load_opened_model
 from lmray.job import EvaluateJob, Target
+from lmray.job.choices import log_choices
 from lmray.job.stored import write_stored_job
 from lmray.models.chat import HEAD_FILE
 from lmray.models.kinds import enable_feature_cache
@@ -106,7 +107,13 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     artifact_versions = resolve_versions(job)
     if prepared is None or artifact_versions:  # a stage may have moved since preparation
         prepared = prepare_evaluation(pin_versions(job, artifact_versions))
-    if warning := find_length_warning(job, prepared):
+
+    # A regression check finds its baseline by the job as it was asked, since a choice may follow the version.
+    asked = job
+    chosen = {"model": prepared.job.model, "data": prepared.job.data, "evaluate": prepared.job.evaluate}
+    job = asked.model_copy(update=chosen).with_choices(prepared.job.choices)
+    log_choices([line for line in job.choices.lines if line not in asked.choices.lines])
+    if warning := find_length_warning(prepared):
         logger.warning(warning)
     storage = open_run_storage(job)
     archive_review(storage if storage.folder == ctx.folder else FolderRunStorage(ctx.folder))
@@ -148,7 +155,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     if artifact_versions:
         details["versions"] = dict(artifact_versions)
         details["worse"] = check_regressions(
-            job,
+            asked,
             details["targets"],
             artifact_versions,
             run=str(ctx.folder),
@@ -215,6 +222,7 @@ def _score_version(
     _free_models()
     job = make_version_job(job, target, version).model_copy(update={"unseen_by": job.unseen_by + unseen_by})
     prepared = prepare_evaluation(job)
+    job = prepared.job
     with tempfile.TemporaryDirectory(prefix="lmray-baseline-") as folder:
         results = _evaluate_targets(job, prepared, ctx, Path(folder))
     label = job.targets[-1].label

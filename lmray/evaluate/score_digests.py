@@ -108,7 +108,7 @@ def _list_inputs(
     if task.needs == "model":  # it brings its own rows, which its settings name
         return parts
 
-    parts += _list_row_inputs(task, args, held_out.examples)
+    parts += _list_row_inputs(task, args, held_out.as_read or held_out.examples)
     if task.needs == "pooling":  # an embedder also searches among the documents of the training rows
         parts.append(hash_splits([held_out.train]))
     return parts
@@ -123,7 +123,7 @@ def _list_row_inputs(task: Task, args: EvaluateArgs, examples: Sequence[Example]
 
 def _list_loss_inputs(held_out: EvalData) -> list[object]:
     items = (item for row in held_out.rows for item in row)
-    return ["loss", hash_splits([held_out.examples]), _hash_supervised(items)]
+    return ["loss", hash_splits([held_out.as_read or held_out.examples]), _hash_supervised(items)]
 
 
 def _hash_supervised(items: Iterable[TokenizedExample]) -> str:

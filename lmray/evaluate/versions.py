@@ -1,17 +1,22 @@
-"""Turns an evaluation of one version of an artifact into that of another, on the same rows. Reads only the registry."""
+"""Turns an evaluation of one version of an artifact into that of another, on the same rows. Reads only the store."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 from lmray.config import Document, decode, dump
+from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, Target
+from lmray.job.base import Choices
+from lmray.job.choices import spell_out
+from lmray.job.stored import keep_chosen_values, read_stored_job
 from lmray.models.chat import HEAD_FILE, RECORDED_FIELDS
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
 from lmray.models.spec import ModelSpec
 from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.runs.storage import pull_run_folder
 from lmray.store.storage.store import open_store
 
 BASE_SETTINGS: tuple[str, ...] = ("rope_scaling", *RECORDED_FIELDS)
@@ -31,6 +36,7 @@ def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> Eva
     """The job that scores `version` as `job` scores `target`. The version is its last target, and runs on its own base
     model, with its own tokenizer. An embedder with a head keeps only the task `decision`. Raises ConfigError if the
     job's engine cannot run it."""
+    job = _fix_choices(job)
     ref = get_artifact_ref(target)
     replaced_base = SavedBase.needed_by(Artifacts(open_store(job.storage)).find(ref)) if ref else None
     is_merged = target.adapter is None and replaced_base is not None
@@ -60,6 +66,23 @@ def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> Eva
         targets = (opponent.model_copy(update={"label": "base"}), scored.model_copy(update={"label": "version"}))
         model = job.model
     return job.model_copy(update={"model": model, "targets": targets, "tolerances": {}})
+
+
+def _fix_choices(job: EvaluateJob) -> EvaluateJob:
+    """`job` with the rows, the tasks and the limits of its run as written values, so that they follow no other version.
+    A pipeline's step has its choices only in its stored run."""
+    data = job.data
+    args = job.evaluate
+    if not job.choices.are_made:
+        stored = read_stored_job(pull_run_folder(job))
+        if stored is not None and stored.values.get("kind") == job.kind:
+            args = keep_chosen_values(job, stored).evaluate
+            data = data and decode(DataSpec, Document("the stored job", stored.values["data"]))
+    elif data is not None:
+        data = spell_out(data)
+
+    args = args.model_copy(update={"max_new_tokens": args.max_new_tokens})
+    return job.model_copy(update={"data": data, "evaluate": args}).with_choices(Choices())
 
 
 def replace_base(spec: ModelSpec, base: SavedBase) -> ModelSpec:

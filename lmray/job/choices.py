@@ -13,10 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.config import Document, decode, dump, dump_written
 from lmray.data.mappings.decision import Decision
-from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
+from lmray.data.spec import DataSource, DataSpec
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.job.base import Choices, Job
 from lmray.job.changes import SOURCES, list_changes
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 AnyJob = TypeVar("AnyJob", bound=Job)
 ROW_KINDS: dict[str, RowKind] = {"pairs": "preferences", "unpaired": "preferences", "prompts": "prompts"}
 """A method's `data_kind`, where its rows are no answers."""
+logger = get_logger(__name__)
 
 
 def has_stored_rows(job: Job, kept: Job, stored: StoredJob) -> bool:
@@ -104,6 +106,14 @@ def record_choices(given: Job, chosen: AnyJob, lines: Sequence[str]) -> AnyJob:
     return chosen.with_choices(Choices(earlier.keys | keys, (*earlier.lines, *map(redact_urls, lines))))
 
 
+def log_choices(lines: Sequence[str]) -> None:
+    for line in lines:
+        if line.startswith("warning"):
+            logger.warning(line.removeprefix("warning").strip())
+        else:
+            logger.info(line)
+
+
 def _choose_pooling(job: AnyJob) -> tuple[AnyJob, list[str]]:
     """Returns `job` with the method of its model, if that is an embedder or a reranker, and the plan's line."""
     from lmray.models.loading.source import find_model
@@ -143,7 +153,7 @@ def _describe_training(job: TrainJob, storage: str | None) -> RowUse:
     writes = any(task.generates for task in job.evaluate.tasks) or any(one.name != "decision" for one in earlier)
     decides = method.name == "sft" and not writes
     earlier = [_without_labels(one) for one in earlier if decides or one.name != "decision"]
-    return RowUse(kind, decides=decides, takes_images=partial(_takes_images, job, storage), earlier=earlier)
+    return RowUse(kind, decides=decides, takes_images=partial(has_image_model, job, storage), earlier=earlier)
 
 
 def _read_mappings(target: str, storage: str | None) -> list[Mapping]:
@@ -173,76 +183,11 @@ def _without_labels(mapping: Mapping) -> Mapping:
     return Decision.model_validate(fields)
 
 
-def _takes_images(job: TrainJob | EvaluateJob, storage: str | None) -> bool:
+def has_image_model(job: TrainJob | EvaluateJob, storage: str | None) -> bool:
     from lmray.data.images.reader import has_image_processor
     from lmray.models.loading.source import find_model
 
     return has_image_processor(find_model(job.model.source, job.model.revision, storage=storage, weights=False).folder)
-
-
-def choose_scored_rows(job: EvaluateJob) -> EvaluateJob:
-    """Returns `job` with the columns and the split that it leaves open: those of the last target that lmray has
-    trained, or else those that a training would get. Another split would hold some of that target's training rows.
-
-    The choice is no part of an evaluation's settings, since it follows whichever version is in a stage.
-    """
-    if job.data is None or job.data.eval is None:
-        return job
-    from lmray.data.choose import RowUse, choose_data
-
-    data = job.data
-    names = [target.adapter or (target.model or job.model.source) for target in job.local_targets]
-    trained = _find_last_trained([name.removeprefix("artifact:") for name in names], job.storage)
-    follows_marks = not job.data.eval.sources
-    if trained is not None:
-        target, origin = trained
-        data = _read_as_trained(data, target, origin, job.storage)
-        follows_marks &= bool(origin.get("skips_marked_rows"))
-
-    kind = "embed" if job.evaluate.is_pooling else ROW_KINDS.get(job.data_kind, "answers")
-    decides = any(task.needs == "decisions" for task in job.evaluate.tasks)
-    takes_images = partial(_takes_images, job, job.storage)
-    use = RowUse(kind, decides=decides, takes_images=takes_images, follows_marks=follows_marks)
-    chosen, _ = choose_data(data, use, "data")
-
-    assert chosen.eval is not None
-    if job.data.eval.sources == job.data.train:  # a test file is named as both parts, and must stay so
-        chosen = chosen.model_copy(update={"eval": chosen.eval.model_copy(update={"sources": chosen.train})})
-    return job.model_copy(update={"data": chosen})
-
-
-def _find_last_trained(targets: list[str], storage: str | None) -> tuple[str, dict[str, Any]] | None:
-    """The last of `targets` that records its training data, with that record."""
-    from lmray.job.origins import list_origins
-
-    for target in reversed(targets):
-        folder = Path(target).expanduser()
-        if folder.is_dir() and not folder.resolve().with_name("result.json").is_file():  # it lies in no run's folder
-            continue
-        with suppress(ConfigError):  # a model on the Hub has no artifact's name
-            if origins := list_origins(target, storage):
-                return target, {name: value for origin in reversed(origins) for name, value in origin.items()}
-    return None
-
-
-def _read_as_trained(data: DataSpec, target: str, origin: dict[str, Any], storage: str | None) -> DataSpec:
-    from lmray.job.origins import find_trained_mapping
-
-    assert data.eval is not None
-    split = data.eval
-    if split.split is not None:
-        settings = {name: origin.get(name, False) for name in ("by_content", "stratify")}
-        if not split.by_prompt:
-            settings["by"] = origin.get("by")
-        split = split.model_copy(update={name: settings[name] for name in settings.keys() - split.model_fields_set})
-
-    sources = []
-    for source in data.train:
-        is_open = "mapping" not in source.model_fields_set
-        options = source.model_dump(include=READER_FIELDS)
-        mapping = find_trained_mapping(source.source, target, storage, **options) if is_open else None
-        sources.append(source if mapping is None else source.model_copy(update={"mapping": mapping}))
-    return data.model_copy(update={"train": tuple(sources), "eval": split})
 
 
 def spell_out(data: DataSpec) -> DataSpec:

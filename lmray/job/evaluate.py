@@ -56,10 +56,11 @@ class EvaluateJob(Job):
     model: ModelSpec
     """The base model of every target that does not name its own."""
     data: DataSpec | None = None
-    """The evaluation data. Optional if every task has its own."""
+    """The evaluation data. Optional if every task has its own. Without `eval`, the targets' training data is split as
+    in their training, and all rows of other data are scored."""
     targets: Annotated[tuple[Target, ...], Field(min_length=1)]
     """The models to evaluate side by side. The run's own metrics are those of the last one."""
-    evaluate: EvaluateArgs
+    evaluate: EvaluateArgs = EvaluateArgs()
     """The evaluation tasks, and how completions are generated for them."""
     resources: Resources = Resources()
     """The hardware of the one worker that evaluates."""
@@ -84,6 +85,11 @@ class EvaluateJob(Job):
     def local_targets(self) -> tuple[Target, ...]:
         """The targets that no chat server runs."""
         return tuple(target for target in self.targets if target.server is None)
+
+    @property
+    def has_open_tasks(self) -> bool:
+        """Whether the plan has yet to choose the tasks."""
+        return "tasks" not in self.evaluate.model_fields_set
 
     @property
     def reads_preferences(self) -> bool:
@@ -135,7 +141,7 @@ class EvaluateJob(Job):
     @model_validator(mode="after")
     def _check_servers(self):
         servers = [target.label for target in self.targets if target.server is not None]
-        if servers and not self.evaluate.tasks:
+        if servers and not self.evaluate.tasks and not self.has_open_tasks:
             raise ValueError(f"no task scores the replies of target `{servers[0]}`; hint: set `evaluate.tasks: [f1]`")
         for task in self.evaluate.tasks:
             if servers and task.needs not in ("answers", "decisions"):
@@ -152,8 +158,9 @@ class EvaluateJob(Job):
 
     @model_validator(mode="after")
     def _check_data(self):
-        if self.data is None and (self.evaluate.needs_data or any(target.num_fewshot for target in self.targets)):
-            raise ValueError("its tasks need data, but it has no `data`; hint: add `data: {train: ..., eval: ...}`")
+        needs_data = self.evaluate.needs_data or self.has_open_tasks
+        if self.data is None and (needs_data or any(target.num_fewshot for target in self.targets)):
+            raise ValueError("its tasks need data, but it has no `data`; hint: add `data: FILE`")
         if self.data_kind != "answers" and (self.data is None or self.evaluate.is_pooling):
             raise ValueError("`data_kind` is for the `data` of a language model; hint: remove `data_kind`")
         return self

@@ -35,10 +35,10 @@ def find_trained_mapping(source: str, target: str, storage: str | None = None, *
     return None
 
 
-def join_mappings(source: str, mappings: Sequence[Mapping]) -> Mapping | None:
+def join_mappings(source: str, mappings: Sequence[Mapping], **options: Any) -> Mapping | None:
     """The mapping that serves for all of `mappings`, if there is one. A decision model is asked its own question, so
     the rows only need to allow the labels of all."""
-    if all(dump(mapping) == dump(mappings[0]) for mapping in mappings) or _read_alike(source, mappings):
+    if all(dump(mapping) == dump(mappings[0]) for mapping in mappings) or _read_alike(source, mappings, options):
         return mappings[0]
 
     decisions = [mapping for mapping in mappings if isinstance(mapping, Decision)]
@@ -54,12 +54,12 @@ def join_mappings(source: str, mappings: Sequence[Mapping]) -> Mapping | None:
     return widest.model_copy(update={"choices": tuple(choices.values()), "rename": rename or None})
 
 
-def _read_alike(source: str, mappings: Sequence[Mapping]) -> bool:
+def _read_alike(source: str, mappings: Sequence[Mapping], options: dict[str, Any]) -> bool:
     """Whether `mappings` make the same example of every row, as `alpaca` and its two columns by name may."""
     if len({getattr(mapping, "image", None) for mapping in mappings}) > 1:
         return False
 
-    opened, head = read_head(source, split="validation")
+    opened, head = read_head(source, **options, split="validation")
     for row in chain(head, opened.rows):
         try:
             examples = [replace(mapping.to_example(row), columns={}) for mapping in mappings]

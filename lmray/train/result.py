@@ -405,6 +405,8 @@ def _collect_details(
     origin = {
         "datasets": trainer.prepared.examples.findings.get("commits"),
         "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
+        "split": job.data.eval and job.data.eval.split,
+        "split_seed": job.data.eval and job.data.eval.seed,
         "stratify": job.data.eval is not None and job.data.eval.stratify,
         "by": job.data.eval and job.data.eval.by,
         "by_content": job.data.eval is not None and job.data.eval.by_content,

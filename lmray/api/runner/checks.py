@@ -338,11 +338,11 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.evaluate.program import find_length_warning, prepare_evaluation
     from lmray.evaluate.seen_rows import describe_seen
     from lmray.evaluate.servers import list_server_targets
-    from lmray.job.choices import choose_scored_rows
     from lmray.models.pooling.spec import require_pooling_task
 
-    job = choose_scored_rows(job)
     prepared = prepare_evaluation(job)
+    chosen = [line for line in prepared.job.choices.lines if line not in job.choices.lines]
+    job = prepared.job
     takes_images = prepared.model.find_image_processor(trust_remote_code=job.model.trust_remote_code)
     read = partial(read_examples, takes_images=takes_images)
     if job.evaluate.is_pooling:
@@ -384,10 +384,10 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     }
     time = _time_evaluation(job, prepared, cluster=cluster)
     lines += time.lines
-    if warning := find_length_warning(job, prepared):
+    if warning := find_length_warning(prepared):
         memory["warnings"].append(warning)
         lines.append(f"warning    {warning}")
-    return CheckReport(value | memory | time.value, head + lines)
+    return CheckReport(value | memory | time.value, head + lines + chosen)
 
 
 def _time_evaluation(job: EvaluateJob, prepared: PreparedEvaluation, *, cluster: bool) -> CheckReport:
@@ -528,8 +528,8 @@ def _check_later_groups(job: Job) -> None:
     from lmray.config import dump
     from lmray.data.examples import read_examples
     from lmray.errors import DataError
+    from lmray.evaluate.row_choice import choose_scored_rows
     from lmray.job import EvaluateJob
-    from lmray.job.choices import choose_scored_rows
     from lmray.job.graph import find_references
 
     if not isinstance(job, EvaluateJob) or not job.evaluate.group_by or job.data is None:

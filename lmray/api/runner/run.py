@@ -17,6 +17,7 @@ from lmray.context import Result
 from lmray.data.parallel import use_pool
 from lmray.errors import RunChangedError
 from lmray.job import Job
+from lmray.job.choices import log_choices
 from lmray.launcher.failures import unwrap_errors
 from lmray.launcher.preemption import find_inbox
 from lmray.launcher.retraining import detect_unsuited_values, has_finished_run
@@ -106,16 +107,8 @@ def _complete(job: Job) -> Job:
     """`job` with its values. An earlier run is archived by now, so that a new run keeps none of that run's values."""
     completed = resume_job(job)
     if not has_finished_run(job):  # else the run has logged its values, or the next version chooses others
-        _log_choices(completed)
+        log_choices(completed.choices.lines)
     return completed
-
-
-def _log_choices(job: Job) -> None:
-    for line in job.choices.lines:
-        if line.startswith("warning"):
-            logger.warning(line.removeprefix("warning").strip())
-        else:
-            logger.info(line)
 
 
 def _check_release() -> None:

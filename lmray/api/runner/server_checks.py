@@ -6,10 +6,10 @@ from lmray.components.tasks._judge.chat import read_server_address
 from lmray.config import dump
 from lmray.data.examples import read_examples
 from lmray.evaluate.hosted.session import describe_requests
+from lmray.evaluate.row_choice import choose_scored_rows
 from lmray.generate.plan import read_server_prompts
 from lmray.generate.server_worker import make_teacher_requests
 from lmray.job import EvaluateJob, Job, SynthesizeJob
-from lmray.job.choices import choose_scored_rows
 from lmray.job.graph import find_references
 
 

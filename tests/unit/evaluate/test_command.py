@@ -121,7 +121,7 @@ def test_adapter_without_a_base_model_is_rejected(adapter):
         (command(), "TARGET: none given"),
         (command("base"), "--model: none given"),
         (command("base", model="m", by="topic"), "--by: `topic` groups a split"),
-        (command("base", model="m", tasks=" ,"), "--tasks: names no task"),
+        (command("base", model="m", tasks=" ,", data=()), "--data: none given"),
         (command("base", model="m", tasks="f2"), "unknown evaluation task `f2`"),
         (command("base", model="m", tasks="bleu:tokenize"), "`tokenize` is not `field=value`"),
         (command("base", model="m", mapping="prompt=q,completion"), "`completion` is not `field=value`"),
@@ -232,9 +232,11 @@ def test_mappings_that_read_every_row_alike_are_not_refused(adapter, tmp_path):
         build(command("one", "two", data=[str(file)]))
 
 
-def test_a_split_goes_by_label_if_that_of_the_training_did(adapter, monkeypatch):
-    warnings = []
-    monkeypatch.setattr("lmray.evaluate.command.logger.warning", warnings.append)
+def list_warnings(job) -> list[str]:
+    return [line for line in job.choices.lines if line.startswith("warning")]
+
+
+def test_a_split_goes_by_label_if_that_of_the_training_did(adapter):
     artifacts = Artifacts(open_store())
     trained = artifacts.register("router", adapter, base={"source": "m"}, origin={"stratify": True})
     artifacts.register("derived", adapter, base={"source": "m"}, parents=(trained.ref,))
@@ -244,15 +246,12 @@ def test_a_split_goes_by_label_if_that_of_the_training_did(adapter, monkeypatch)
         assert build(command("base", target, split=0.2)).data.eval.stratify
     assert not build(command("router")).data.eval.stratify
     assert not build(command("earlier", split=0.2)).data.eval.stratify
-    assert not warnings
+    assert not list_warnings(build(command("base", "router", split=0.2)))
 
-    build(command("earlier", "router", split=0.2))
-    assert "earlier" in warnings[0]
+    assert "earlier" in list_warnings(build(command("earlier", "router", split=0.2)))[0]
 
 
-def test_a_split_keeps_the_groups_of_the_training_together(adapter, tmp_path, monkeypatch):
-    warnings = []
-    monkeypatch.setattr("lmray.evaluate.command.logger.warning", warnings.append)
+def test_a_split_keeps_the_groups_of_the_training_together(adapter, tmp_path):
     Artifacts(open_store()).register("chat", adapter, base={"source": "m"}, origin={"by": "thread"})
     grouped = tmp_path / "grouped.csv"
     grouped.write_text("prompt,completion,thread,topic\nq,a,1,x\n")
@@ -261,7 +260,7 @@ def test_a_split_keeps_the_groups_of_the_training_together(adapter, tmp_path, mo
 
     assert build(command("chat", data=[str(grouped)], split=0.2)).data.eval.by == "thread"
     assert build(command("chat", data=[str(grouped)], split=0.2, by="topic")).data.eval.by == "topic"
-    assert not warnings
+    assert not list_warnings(build(command("chat", data=[str(grouped)], split=0.2)))
 
-    assert build(command("chat", data=[str(plain)], split=0.2)).data.eval.by is None
-    assert "`thread`" in warnings[0]
+    job = build(command("chat", data=[str(plain)], split=0.2))
+    assert job.data.eval.by is None and "`thread`" in list_warnings(job)[0]

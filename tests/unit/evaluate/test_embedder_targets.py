@@ -81,12 +81,12 @@ def test_what_an_embedder_cannot_do_is_refused_with_a_hint(evaluation):
         (["frozen", "chat"], {}, "has no head", "lmray new train FILE --model artifact:frozen"),
         (["router", "chat"], {"tasks": "loss,decision"}, "`loss` cannot score", "--tasks decision"),
         (["router"], {"tasks": "f1"}, "`f1` cannot score", "--tasks decision"),
-        (["router"], {"tasks": ""}, "names no task", "--tasks decision"),
         (["router"], {"engine": "native"}, "only language models", "--engine"),
     ]:
         with pytest.raises(LmrayError, match=found) as raised:
             prepare_evaluation(evaluation(*targets, **options))
         assert hint in raised.value.hint
+    assert [task.name for task in evaluation("router", "chat", tasks="").evaluate.tasks] == ["decision"]
 
 
 def test_each_head_on_the_same_embedder_has_a_digest_of_its_own(tmp_path):

@@ -72,8 +72,9 @@ def test_a_hint_raises_the_length_of_an_engine_that_has_no_room():
 def test_the_default_of_the_command_is_for_the_rows_that_it_scores(tiny_model, tmp_path):
     rows = write_jsonl(tmp_path / "rows.jsonl", [make_row(0, 90), make_row(0, 660)])
     job = make_job(EvaluateCommand(["base"], "f1", [str(rows)], str(tiny_model), max_examples=1))
-    assert 128 < job.evaluate.max_new_tokens < 660
-    assert find_length_warning(job, prepare_evaluation(job)) is None
+    prepared = prepare_evaluation(job)
+    assert 128 < prepared.job.evaluate.max_new_tokens < 660
+    assert find_length_warning(prepared) is None
 
 
 @pytest.mark.slow

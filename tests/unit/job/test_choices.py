@@ -14,8 +14,9 @@ from lmray.data.examples import read_examples
 from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.spec import DataSpec, EvalData
 from lmray.errors import ConfigError, DataError, RunConflictError
+from lmray.evaluate.row_choice import choose_scored_rows
 from lmray.job import EvaluateJob, SweepJob, TrainJob, decode_job
-from lmray.job.choices import choose_rows, choose_scored_rows
+from lmray.job.choices import choose_rows
 from lmray.job.stored import read_stored_job, write_stored_job
 from lmray.launcher.early_check import check_inputs
 from lmray.store.storage.store import run_folder

@@ -1,0 +1,200 @@
+"""The shortest evaluation and the shortest endpoint take what they leave out from the version and its data."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+import lmray
+from lmray.components.tasks._judge.config import JudgeConfig
+from lmray.components.tasks._judge.engine import find_judge_model
+from lmray.config import dump
+from lmray.data.chat.template import render
+from lmray.errors import DataError
+from lmray.evaluate.command import EvaluateCommand, make_job
+from lmray.evaluate.prepare import find_length_warning, prepare_evaluation
+from lmray.evaluate.recheck import get_evaluation_statuses
+from lmray.evaluate.versions import make_version_job
+from lmray.job import EvaluateJob, TrainJob
+from lmray.job.stored import read_stored_job
+from lmray.models.call import ModelCall
+from lmray.models.loading.source import find_model
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
+from lmray.testing.jobs import write_jsonl
+from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from lmray.train.choices import complete_job
+from lmray.train.planning.prepare import prepare_training
+from tests.contracts.test_shortest_jobs import ROWS, THINKING_TEMPLATE, make_sums
+from tests.pooling_models import save_model
+from tests.support.in_process import run_in_process
+
+BASE = {"label": "base"}
+TUNED = {"label": "tuned", "adapter": "own"}
+TABLE = [{"id": n, "question": f"What is {n} + 1?", "reply": str(n + 1)} for n in range(60)]
+
+
+def make_long_row(prompt_tokens: int, completion_tokens: int) -> dict[str, str]:
+    """The tiny tokenizer has a token for each of the three bytes."""
+    return {"prompt": "長" * (prompt_tokens // 3), "completion": "長" * (completion_tokens // 3)}
+
+
+@pytest.fixture
+def make_evaluation(tiny_model, tmp_path):
+    def make(rows, *targets, model=tiny_model, data=None, **fields):
+        source = str(write_jsonl(tmp_path / "rows.jsonl", rows))
+        data = {"train": source, **(data or {})}
+        return EvaluateJob(name="scores", model=str(model), data=data, targets=targets or [BASE], **fields)
+
+    return make
+
+
+@pytest.fixture
+def register(tiny_model, tmp_path):
+    """Registers the next version of the adapter `own`, which records `call`."""
+    seeds = iter(range(1, 100))
+
+    def add(call: ModelCall, model=tiny_model):
+        seed = next(seeds)
+        folder = tiny_adapter_folder(model, tmp_path / f"adapter-{seed}", seed=seed)
+        call.save(folder)
+        base = {"source": str(model), "digest": find_model(str(model)).digest}
+        return Artifacts(open_store()).register("own", folder, base=base)
+
+    return add
+
+
+@pytest.fixture
+def long_model(tmp_path):
+    folder = tiny_model_folder(tmp_path / "long")
+    config = folder / "config.json"
+    config.write_text(config.read_text().replace('"max_position_embeddings": 1024', '"max_position_embeddings": 4096'))
+    return folder
+
+
+@pytest.fixture
+def thinker(tmp_path):
+    folder = tiny_model_folder(tmp_path / "thinker")
+    (folder / "chat_template.jinja").write_text(THINKING_TEMPLATE)
+    return folder
+
+
+def list_tasks(job):
+    return [task.name for task in job.evaluate.tasks]
+
+
+@pytest.mark.parametrize(
+    ("rows", "tasks"),
+    [
+        ("30 sums", ["loss", "exact_match"]),
+        ("sentences", ["loss", "rouge"]),
+        ("json", ["loss", "json_match"]),
+        ("labels", ["loss", "decision"]),
+        ("text", ["loss"]),
+        ("queries", ["retrieval"]),
+    ],
+)
+def test_a_test_file_is_scored_whole_by_the_kind_of_its_answers(make_evaluation, tiny_model, tmp_path, rows, tasks):
+    model = save_model(tmp_path / "embedder", "encoder") if rows == "queries" else tiny_model
+    prepared = prepare_evaluation(make_evaluation(ROWS[rows], model=model))
+
+    assert list_tasks(prepared.job) == tasks
+    assert len(prepared.held_out.examples) == len(ROWS[rows])
+    assert find_length_warning(prepared) is None
+
+
+def test_a_job_and_the_command_choose_alike(make_evaluation, tiny_model):
+    job = make_evaluation(TABLE)
+    command = make_job(EvaluateCommand(["base"], "", [job.data.train[0].source], str(tiny_model)))
+    ours = dump(prepare_evaluation(job).job)
+    theirs = dump(prepare_evaluation(command).job)
+    assert (ours["data"], ours["evaluate"]) == (theirs["data"], theirs["evaluate"])
+
+
+@pytest.mark.integration
+def test_training_data_is_split_and_read_as_its_version_was_trained(make_evaluation, tiny_model):
+    evaluation = make_evaluation(TABLE, BASE, TUNED)
+    source = {"source": evaluation.data.train[0].source, "mapping": {"prompt": "reply", "completion": "question"}}
+    data = {"train": source, "eval": {"split": 0.3, "seed": 5}}
+    training = TrainJob(name="own", model=str(tiny_model), data=data, train={"max_steps": 1}, evaluate={"tasks": []})
+    run_in_process(training)
+
+    prepared = prepare_evaluation(evaluation)
+    validated = prepare_training(complete_job(training)).examples.eval
+    assert [one.messages for one in prepared.held_out.examples] == [one.messages for one in validated]
+    assert prepared.seen_rows == {"tuned": 0}
+
+    new_rows = [{"question": f"Is {n} odd?", "reply": f"number {n}"} for n in range(9)]
+    assert len(prepare_evaluation(make_evaluation(new_rows, TUNED)).held_out.examples) == 9
+
+
+def test_limits_follow_the_rows_up_to_the_context(make_evaluation, long_model):
+    rows = [*make_sums(5), make_long_row(2400, 300)]
+    prepared = prepare_evaluation(make_evaluation(rows, model=long_model, evaluate={"engine": "native"}))
+    args = prepared.job.evaluate
+
+    assert sum(map(len, prepared.held_out.rows)) == len(rows)
+    assert 600 <= args.max_new_tokens < 700
+    assert 2400 + args.max_new_tokens < args.engine.max_length <= 4096
+
+    written = make_evaluation(rows, model=long_model, data={"max_length": 1024}, evaluate={"max_new_tokens": 16})
+    prepared = prepare_evaluation(written)
+    assert sum(map(len, prepared.held_out.rows)) == len(rows) - 1
+    assert "is 16" in find_length_warning(prepared)
+
+
+def test_a_row_beyond_the_context_stops_the_plan_until_its_hint_is_followed(make_evaluation):
+    job = make_evaluation([*make_sums(5), make_long_row(2400, 3)])
+    with pytest.raises(DataError, match=r"rows\.jsonl:6") as caught:
+        prepare_evaluation(job)
+
+    key, value = caught.value.hint.split("`")[1].split("=")
+    assert sum(map(len, prepare_evaluation(job.changed({key: value})).held_out.rows)) == 5
+
+
+@pytest.mark.integration
+def test_choices_are_printed_and_stored_and_another_version_gets_the_same(make_evaluation, register):
+    call = ModelCall(system_message="Add.", max_answer_tokens=150)
+    earlier = register(replace(call, system_message="Sum.", max_answer_tokens=300))
+    register(call)
+    job = make_evaluation(make_sums(2), TUNED, tolerances={"eval.loss": 100})
+
+    assert "chosen     evaluate.max_new_tokens: 160" in str(lmray.check(job))
+    assert prepare_evaluation(job).held_out.examples[0].messages[0] == {"role": "system", "content": "Add."}
+    digests = run_in_process(job).details["score_digests"]["tuned"]
+    stored = read_stored_job(run_folder(job))
+    assert stored.has_chosen(("evaluate", "max_new_tokens"), 160)
+    assert get_evaluation_statuses(job, now=2**40)[0].last is not None
+
+    # A gate has only the job as it was written.
+    again = make_version_job(job, job.targets[0], earlier).model_copy(update={"name": "earlier"})
+    assert run_in_process(again).details["score_digests"]["tuned"] == digests
+
+
+def thinks(tokenizer) -> bool:
+    return "</think>" not in render(tokenizer, [{"role": "user", "content": "1 + 1?"}], as_prompt=True)
+
+
+def test_an_untuned_model_thinks_only_for_rows_with_reasoning(make_evaluation, thinker):
+    rows = make_sums(3)
+    assert not thinks(prepare_evaluation(make_evaluation(rows, model=thinker)).tokenizer)
+
+    other = make_evaluation(rows, BASE, {"label": "other", "model": str(thinker)})
+    prepared = prepare_evaluation(other)
+    assert not thinks(prepared.for_target("other").tokenizer)
+    assert list_tasks(prepared.job) == ["exact_match"]
+
+    written = make_evaluation(rows, model=thinker).changed({"model.chat_template_kwargs": {}})
+    assert thinks(prepare_evaluation(written).tokenizer)
+    reasoned = [row | {"completion": f"<think>\nAdd one.\n</think>\n\n{row['completion']}"} for row in rows]
+    assert thinks(prepare_evaluation(make_evaluation(reasoned, model=thinker)).tokenizer)
+
+
+def test_a_version_that_was_trained_with_thinking_keeps_it(make_evaluation, register, thinker):
+    register(ModelCall(), thinker)
+    assert thinks(prepare_evaluation(make_evaluation(make_sums(3), BASE, TUNED, model=thinker)).tokenizer)
+
+
+def test_a_judge_does_not_think(thinker):
+    assert not thinks(find_judge_model(JudgeConfig(model=str(thinker)), None).tokenizer)
