@@ -26,8 +26,8 @@ BASE = "base"
 """The target name of the base model."""
 SERVER_PREFIX = "server:"
 """Begins a target that is a chat server, whose fields follow like a task's."""
-SKIP_BAD_ROWS = "data.bad_rows=skip"
-"""May stand among the targets, since the error of a bad row suggests it."""
+DATA_OVERRIDES = {"data.bad_rows=skip": {"bad_rows": "skip"}, "data.over_long=drop": {"over_long": "drop"}}
+"""These may stand among the targets, since the errors of a bad row and of a long row suggest them."""
 logger = get_logger(__name__)
 
 
@@ -67,8 +67,8 @@ class EvaluateCommand:
 
 def make_job(args: EvaluateCommand) -> EvaluateJob:
     """Build the job. Raises ConfigError for invalid arguments and ArtifactError for an unknown target."""
-    skips_bad_rows = SKIP_BAD_ROWS in args.targets
-    args = replace(args, targets=[target for target in args.targets if target != SKIP_BAD_ROWS])
+    overrides = [DATA_OVERRIDES[target] for target in args.targets if target in DATA_OVERRIDES]
+    args = replace(args, targets=[target for target in args.targets if target not in DATA_OVERRIDES])
     if not args.targets:
         raise ConfigError("TARGET", "none given", allowed="base, NAME, NAME@STAGE, NAME@VERSION, a folder")
     if args.by and args.split is None:
@@ -93,7 +93,9 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
     limits |= {"engine": args.engine and _parse_component("--engine", args.engine)}
     tasks = [_parse_component("--tasks", text) for text in re.split(r",(?![^\[]*\])", args.tasks) if text.strip()]
     limits |= {"tasks": tasks or None}
-    data = {"train": sources, "eval": held_out} | ({"bad_rows": "skip"} if skips_bad_rows else {})
+    data: dict[str, Any] = {"train": sources, "eval": held_out}
+    for override in overrides:
+        data |= override
     tree = {
         "kind": "evaluate",
         "name": args.name or "-".join(["evaluate", *labels])[:64],

@@ -16,7 +16,7 @@ from lmray.components.tasks.retention import Retention
 from lmray.config import dump
 from lmray.data.base import Example
 from lmray.data.batching.batch import make_unpacked, pack
-from lmray.data.chat.template import add_template_shims, remove_template_shims
+from lmray.data.chat.template import SYSTEM, add_template_shims, remove_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.images.columns import IMAGE_COLUMNS
 from lmray.data.images.reader import has_image_processor
@@ -190,7 +190,7 @@ def _prepare_language_models(
     _check_few_shot(job)
     for judge in find_judges(job.evaluate.tasks):
         check_judge(judge, job.storage)
-    tokenizer, tokenizers = _load_tokenizers(job, base, models, examples)
+    tokenizer, tokenizers = _load_tokenizers(job, base, models, examples, has_system=scored is not examples.eval)
     for label in tokenizers:
         job = _drop_chosen_loss(job)
         _check_no_task_counts_tokens(job, models[label], base)
@@ -293,9 +293,16 @@ def _prepare_decision_rows(job: EvaluateJob, model: ResolvedModel) -> PreparedEv
 
 
 def _load_tokenizers(
-    job: EvaluateJob, base: ResolvedModel, models: Mapping[str, ResolvedModel], examples: DatasetSplits
+    job: EvaluateJob,
+    base: ResolvedModel,
+    models: Mapping[str, ResolvedModel],
+    examples: DatasetSplits,
+    *,
+    has_system: bool,
 ) -> tuple[PreTrainedTokenizerBase, dict[str, PreTrainedTokenizerBase]]:
-    """The tokenizer of `base`, and by label those of `models` that differ from it."""
+    """The tokenizer of `base`, and by label those of `models` that differ from it. `has_system` says whether the rows
+    get a system message that `examples` lack."""
+    features = examples.features | {SYSTEM} if has_system else examples.features
     chats = any(example.text is None for example in examples.eval)
 
     def load(model: ResolvedModel) -> PreTrainedTokenizerBase:
@@ -310,18 +317,20 @@ def _load_tokenizers(
             continue
         own = load(model)
         if hash_tokenizer(own) != hash_tokenizer(tokenizer):
-            _fit_tokenizer(job, own, model.source, examples)
+            _fit_tokenizer(job, own, model.source, examples, features)
             others[label] = own
         if examples.has_images:
             _check_processor(model, base)
-    _fit_tokenizer(job, tokenizer, job.model.source, examples)
+    _fit_tokenizer(job, tokenizer, job.model.source, examples, features)
     return tokenizer, others
 
 
-def _fit_tokenizer(job: EvaluateJob, tokenizer: PreTrainedTokenizerBase, source: str, examples: DatasetSplits) -> None:
+def _fit_tokenizer(
+    job: EvaluateJob, tokenizer: PreTrainedTokenizerBase, source: str, examples: DatasetSplits, features: frozenset[str]
+) -> None:
     """Fits the chat template of the model `source` to the rows, and checks that the tasks can read its answers."""
     episode_task = find_episode_task(job.evaluate.tasks)
-    add_template_shims(tokenizer, examples.features | FEATURES if episode_task else examples.features)
+    add_template_shims(tokenizer, features | FEATURES if episode_task else features)
     if episode_task is not None:
         check_episode_task(episode_task, tokenizer, examples.eval, make_episode_target(job), engine=job.engine)
     if reads_answers(job.evaluate.tasks):

@@ -12,6 +12,7 @@ from lmray.components.rewards.json_match import JsonMatch as JsonReward
 from lmray.components.tasks.json_match import JsonMatch
 from lmray.context import Result
 from lmray.data.base import Example
+from lmray.errors import DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.evaluator import EvalData, evaluate_model
 from lmray.evaluate.headline import render_headline
@@ -126,19 +127,22 @@ def test_a_limit_below_the_longest_reference_is_warned_of_until_the_hint_is_foll
 def test_the_command_derives_its_limit_from_the_references(tiny_model, tmp_path):
     def make(answer: str, **fields):
         rows = write_jsonl(tmp_path / f"{len(answer)}.jsonl", [{"prompt": "?", "completion": answer}])
-        return make_job(EvaluateCommand(["base"], "f1", [str(rows)], str(tiny_model), **fields))
+        return prepare_evaluation(make_job(EvaluateCommand(["base"], "f1", [str(rows)], str(tiny_model), **fields)))
 
     derived = make(LONG)
-    assert derived.evaluate.max_new_tokens > len(LONG.encode())
-    assert find_length_warning(derived, prepare_evaluation(derived)) is None
-    assert make("yes").evaluate.max_new_tokens == 128
+    assert derived.job.evaluate.max_new_tokens > len(LONG.encode())
+    assert find_length_warning(derived) is None
+    assert make("yes").job.evaluate.max_new_tokens == 128
 
-    given = make(LONG, max_new_tokens=128)
-    assert "--max-new-tokens" in str(find_length_warning(given, prepare_evaluation(given)))
+    assert "--max-new-tokens" in str(find_length_warning(make(LONG, max_new_tokens=128)))
 
     on_engine = make(LONG, engine="native:max_length=256")
-    assert len(LONG.encode()) < on_engine.evaluate.max_new_tokens < 256
-    prepare_evaluation(on_engine)
+    assert len(LONG.encode()) < on_engine.job.evaluate.max_new_tokens < 256
 
     context = json.loads((tiny_model / "config.json").read_text())["max_position_embeddings"]
-    assert make("長" * context).evaluate.max_new_tokens < context
+    with pytest.raises(DataError, match="the model's context") as caught:
+        make("長" * context)
+    override = caught.value.hint.split("`")[1]
+    rows = [str(tmp_path / f"{length}.jsonl") for length in (context, len("yes"))]
+    job = make_job(EvaluateCommand(["base", override], "f1", rows, str(tiny_model)))
+    assert prepare_evaluation(job).job.evaluate.max_new_tokens < context

@@ -210,16 +210,17 @@ def test_python_and_the_chat_supply_the_system_message(workspace, run, monkeypat
         assert supplied[-1].usage != list(chat.stream(str(workspace.model), [turn]))[-1].usage
 
 
-def test_an_evaluation_warns_of_rows_without_the_trained_message(workspace, run, caplog):
-    def prepare(mapping):
+def test_an_evaluation_gives_rows_the_trained_message(workspace, run, caplog):
+    def prepare(mapping, **fields):
         data = {"train": [{"source": str(workspace.root / "app.jsonl"), "mapping": mapping}], "eval": {"split": 0.5}}
         tree = {"kind": "evaluate", "name": "test", "storage": workspace.store, "evaluate": {"tasks": ["loss"]}}
         tree |= {"model": {"source": str(workspace.model)}, "data": data, "targets": [{"label": "a", "adapter": "app"}]}
-        prepare_evaluation(decode_job(Document("evaluate.yaml", tree)))
+        examples = prepare_evaluation(decode_job(Document("evaluate.yaml", tree)).changed(fields)).held_out.examples
+        return {example.messages[0]["content"] for example in examples}
 
-    prepare(MAPPING)
+    assert prepare(MAPPING) == prepare(MAPPING | {"system": None}) == {SYSTEM}
     assert "system message" not in caplog.text
-    prepare(MAPPING | {"system": None})
+    prepare(MAPPING | {"system": None}, targets=[{"label": "a", "adapter": "app", "num_fewshot": 1}])
     assert "6 of the 6" in caplog.text and SYSTEM not in caplog.text
 
 
