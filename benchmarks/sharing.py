@@ -32,7 +32,6 @@ from lmray.scheduling.preemption import Lease, PendingClaim, PendingReplica, Pen
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.choices import choose_values
 
 REPLICA_START_S = 150
 DRIVER_START_S = 40
@@ -82,7 +81,7 @@ def read_generated_arm() -> Arm:
         rows = write_jsonl(folder / "rows.jsonl", tiny_rows())
         model = tiny_model_folder(folder / "model")
         (folder / "job.yaml").write_text(scaffold_train_job([str(rows)], model=str(model), name="job").text)
-        job = choose_values(load(folder / "job.yaml"))
+        job = load(folder / "job.yaml")
         assert isinstance(job, TrainJob)
 
         scaffold = scaffold_sweep(job, "job.yaml", name=None, prune=False, budget=None, time=lambda job: 1200.0)

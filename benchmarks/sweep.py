@@ -33,10 +33,10 @@ import yaml
 
 from lmray.config import dump
 from lmray.job import load
-from lmray.new.sweep import NUM_DENSE_TRIALS, NUM_PRUNING_TRIALS
 from lmray.store.storage.files import write_atomic
 from lmray.sweep.jobs import make_best_job
 from lmray.sweep.record import Trial, read_trials
+from lmray.train.sweep_planning.rule import NUM_DENSE_TRIALS, NUM_PRUNING_TRIALS
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))
@@ -64,7 +64,7 @@ def sweep_of(steps: int, space: dict[str, Any], **more: Any) -> dict[str, Any]:
         }
     )
     tree = {"kind": "sweep", "name": "bench", "job": dump(job), "space": space, "objectives": {"eval.loss": "min"}}
-    return tree | {"max_concurrent_trials": WORKERS} | more
+    return tree | {"max_concurrent_trials": WORKERS, "pick": "knee"} | more
 
 
 def _data() -> dict[str, Any]:
@@ -171,7 +171,7 @@ def front(store: Path | None, steps: int = 24) -> str:
     tree = {"job": job, "space": space, "objectives": {"eval.loss": "min", "model.parameters": "min"}}
     tree["scheduler"] = {"grace_steps": steps // 4}
     arms = {
-        "joint": {"search": {"name": "staged", "num_trials": NUM_PRUNING_TRIALS}},
+        "joint": {"search": {"name": "staged", "num_trials": NUM_PRUNING_TRIALS}, "prune_after_tuning": False},
         "after-tuning": {"search": {"name": "staged", "num_trials": NUM_DENSE_TRIALS}, "prune_after_tuning": True},
     }
     with tempfile.TemporaryDirectory() as scratch:

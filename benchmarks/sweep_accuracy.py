@@ -30,7 +30,6 @@ from lmray.cli.output import format_table
 from lmray.config import dump
 from lmray.evaluate.metric_table import comparison_rows
 from lmray.job import EvaluateJob, SweepJob
-from lmray.new.sweep import LORA_RATES, RANKS
 from lmray.programs import run_on_one_rank
 from lmray.store.metrics.events import read_events
 from lmray.store.storage.files import write_json
@@ -38,6 +37,7 @@ from lmray.store.storage.store import run_folder
 from lmray.sweep.formatting import format_value
 from lmray.sweep.record import RESULT_FILE, read_trials
 from lmray.testing.jobs import write_jsonl
+from lmray.train.sweep_planning.space import LORA_RATES, RANKS
 
 METRIC = "eval.accuracy"
 NUM_INTENTS = 10
@@ -94,6 +94,7 @@ def make_arms(arguments: argparse.Namespace, work: Path, intents: list[str]) -> 
             "space": space,
             "objectives": {METRIC: "max"},
             "search": {"name": "random", "num_trials": arguments.trials},
+            "pick": "knee",
             "scheduler": "none",
             "max_concurrent_trials": 1,
         }

@@ -17,12 +17,7 @@ sweep = {
     "kind": "sweep",
     "name": f"{job.name}-sweep",
     "job": job,
-    "space": {
-        "train.learning_rate": {"loguniform": [1e-5, 2e-3]},
-        "adapter.r": {"choice": [4, 8, 16, 32]},
-        "adapter.lora_alpha": {"choice": [8, 16, 32, 64]},
-    },
-    "search": {"name": "staged", "num_trials": args.trials},
+    "search": {"num_trials": args.trials},
 }
 result = lmray.run(sweep)
 if result.status == "stopped" or result.artifact is None:

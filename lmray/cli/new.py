@@ -192,9 +192,6 @@ def sweep(
 
         if not isinstance(job := load(file), TrainJob):
             raise ConfigError(str(file), f"is of kind `{job.kind}`", allowed="a job of kind `train`")
-        from lmray.train.choices import choose_values
-
-        job = choose_values(job)
         path = os.environ[JOB_PATH_VARIABLE] if on_cluster else find_path_from_stdout(file)
         if sample and (prune or compress or base or budget):
             found = "tries five learning rates, so it takes none of `--prune`, `--compress`, `--base` and `--budget`"

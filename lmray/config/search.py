@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, GetJsonSchemaHandler, field_validator, model_validator
 from pydantic_core import CoreSchema
 
+from lmray.config.annotations import CHOSEN
 from lmray.config.base import Config, Name
 from lmray.config.short_forms import ShortForm, ShortSection
 from lmray.errors import did_you_mean
@@ -148,14 +149,15 @@ class _Named(Config):
 
 
 class SearchConfig(_Named):
-    name: Annotated[str, Field(examples=[*BUILT_IN, *SEARCHERS])] = "optuna"
+    name: Annotated[str, Field(examples=[*BUILT_IN, *SEARCHERS]), CHOSEN] = "optuna"
     """`staged` (LoRA's rate, rank and alpha in turn), `optuna` (a tree-structured Parzen estimator), `random`, or a
     Searcher of Ray Tune: by its short name, such as `hyperopt`, or by its import path, such as
     `ray.tune.search.hyperopt.HyperOptSearch`."""
     args: dict[str, Any] = Field(default_factory=dict)
     """Keyword arguments of that Searcher, other than `space`, `metric` and `mode`."""
     num_trials: Annotated[int, Field(ge=1)] = 8
-    """Number of trials. Raising it under the same name extends a sweep."""
+    """Number of trials. Raising it under the same name extends a sweep. The plan changes the default to 5 before
+    pruning, to 12 if each trial prunes, and to 3 for each base model."""
     seed: Seed = 0
     """Random seed of the search, which decides the values that are tried. Trials train with `train.seed`."""
     plateau: Plateau | None = None
@@ -205,7 +207,7 @@ class SchedulerConfig(_Named):
 
 
 class Pick(Config):
-    """Selection of one trial from the Pareto front. Default: the knee, closest to the ideal point with each objective
+    """Selection of one trial from the Pareto front. `knee`: the trial closest to the ideal point with each objective
     normalized by its range."""
 
     within: Annotated[float, Field(ge=0.0)] | None = None
@@ -225,10 +227,8 @@ class Pick(Config):
     @model_validator(mode="before")
     @classmethod
     def _expand_knee(cls, value: object):
-        if value == "knee":
-            return {}
-        if value == "tied":
-            return {"tied": True}
+        if value in ("knee", "tied"):
+            return {"tied": value == "tied"}
         if isinstance(value, dict) and value.get("margin") is not None:
             return {**value, "tied": True}
         return value

@@ -21,7 +21,7 @@ from pydantic import (
 
 from lmray.component_types import TASKS
 from lmray.components.methods.base import list_validation_metrics
-from lmray.config import dump
+from lmray.config import CHOSEN, dump
 from lmray.config.search import MAX_ENUMERATED, Pick, SchedulerConfig, SearchConfig, Space
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.base import Job
@@ -40,12 +40,18 @@ SIZE_METRICS = ("model.parameters", "model.trainable_parameters", "model.bytes")
 """Objectives that follow from a trial's values."""
 FRACTION_KEY = "data.train_fraction"
 RATE_KEY = "train.learning_rate"
+RANK_KEY = "adapter.r"
+ALPHA_KEY = "adapter.lora_alpha"
+SIZE_KEY = "method.remaining"
 SEED_KEY = "train.seed"
 QUANTIZE_KEY = "output.quantize"
 SOURCE_KEY = "model.source"
 STEPS_KEY = "train.max_steps"
 BEST_METRIC_KEY = "train.metric_for_best_model"
 SPEED_METRIC = "eval.decode_tokens_per_s"
+RETENTION_METRIC = "eval.retention_loss"
+MODEL_NEEDS = ("chat_template", "add_tokens", "chat_template_kwargs", "vision")
+"""The fields of `model` that the plan chooses for each base model."""
 CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
 """The sizes of a learning curve, as fractions of the job's own training set."""
 NUM_EXPECTED_RECOVERIES = 2
@@ -71,22 +77,24 @@ class SweepJob(Job):
     kind: Literal["sweep"] = "sweep"
     job: TrainJob
     """The training job to vary; the best trial is registered under its `output.artifact`."""
-    space: Annotated[dict[str, Space], Field(min_length=1)]
-    """The search space, by dotted key of the job. `adapter.alpha_over_r` is `lora_alpha` in multiples of `r`."""
+    space: dict[str, Space] = Field(default_factory=dict)
+    """The search space, by dotted key of the job. `adapter.alpha_over_r` is `lora_alpha` in multiples of `r`. Default:
+    the learning rate, the rank and alpha, around the job's own values."""
     objectives: dict[str, Literal["min", "max"]] = Field(default_factory=dict, validate_default=True)
     """The metrics to optimize, with their directions. Several give a Pareto front, from which `pick` selects one
-    trial. Default: the job's `train.metric_for_best_model`, else the method's main validation metric, such as
-    `eval.loss` or `eval.reward`."""
-    extra_metrics: tuple[str, ...] = ()
+    trial. Default: the job's `train.metric_for_best_model`, else the score of its task or the method's main validation
+    metric; and the model's size if `space` varies it."""
+    extra_metrics: Annotated[tuple[str, ...], CHOSEN] = ()
     """Scores that are measured for each finished trial and shown beside the objectives, but select nothing. Trials
     skip the tasks whose metrics the sweep does not name."""
     constraints: dict[str, str] = Field(default_factory=dict)
     """By metric, a bound that the selected trial must meet: `model.bytes: "<= 60e6"`."""
     pick: Pick = Pick()
-    """How one trial is selected from the Pareto front. Default: the knee."""
+    """How one trial is selected from the Pareto front. Default: `tied`, or the knee if `space` varies the pruning
+    ratio of one model."""
     confirm_seeds: Annotated[int, Field(ge=0, le=20)] = 0
     """Further seeds with which the winner, the runner-up and the baseline are trained before one of them is picked."""
-    prune_after_tuning: bool = False
+    prune_after_tuning: Annotated[bool, CHOSEN] = False
     """With `method: prune`: `search` tunes the dense model, whose winner is pruned to every value of the space's
     `method` keys without any step. Only the sizes that may win are then recovered. False: each trial prunes, then
     tunes."""
@@ -94,7 +102,7 @@ class SweepJob(Job):
     """The search algorithm, and the number of trials."""
     scheduler: SchedulerConfig = SchedulerConfig()
     """Early stopping of trials whose validation metric falls behind."""
-    max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = 2
+    max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Maximum number of trials that run at the same time. `auto`: one, and as many more as idle resources hold and the
     search can use; these give way to other jobs and to endpoints."""
     time_budget_s: Annotated[float, Field(gt=0.0)] | None = None
@@ -333,6 +341,8 @@ class SweepJob(Job):
         if others := [key for key in self.space if key != RATE_KEY]:
             found = f"{where} cannot search `{others[0]}`, whose best value on a sample may not suit all rows"
             yield f"{found}; allowed: {RATE_KEY}; hint: remove it from `space`; {all_rows}"
+        elif not self.space:
+            yield f"{where} has no rates to search; hint: `lmray new sweep JOB --sample` writes them into `space`"
         elif self.space[RATE_KEY].when:
             yield f"{where} always varies `{RATE_KEY}`; hint: remove its `when`"
         if self.job.method.prunes:

@@ -6,8 +6,9 @@ import math
 from collections.abc import Sequence
 
 from lmray.job import SweepJob
+from lmray.job.sweep import RETENTION_METRIC
 from lmray.sweep.formatting import format_value
-from lmray.sweep.phases import RETENTION_METRIC, find_unpruned_trial, is_pruned
+from lmray.sweep.phases import find_unpruned_trial, is_pruned
 from lmray.sweep.record import Trial
 from lmray.sweep.staged import SIZE
 from lmray.sweep.uncertainty import get_winner_interval

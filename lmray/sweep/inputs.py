@@ -26,11 +26,11 @@ from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import run_folder
-from lmray.sweep.comparability import describe_measure, find_difference
 from lmray.sweep.record import RESULT_FILE, Trial
 from lmray.sweep.trial_jobs import make_trial_job, produces_any, resolve_trial_job
 from lmray.train.planning.prepare import UNKNOWN, prepare_training
 from lmray.train.record import PLAN
+from lmray.train.sweep_planning.measures import describe_measure, find_difference
 from lmray.train.validation_digests import read_validation_digests
 
 logger = get_logger(__name__)

@@ -46,8 +46,8 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
             only the job names a store, and that store is not the default.
     """
     from lmray.sweep.comparability import check_comparable
-    from lmray.sweep.feasibility import check_feasible
     from lmray.sweep.inputs import InputGuard, check_same_references
+    from lmray.train.sweep_planning.feasibility import check_feasible
 
     if sweep.job.data.eval is None:
         raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")

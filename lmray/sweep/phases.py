@@ -23,7 +23,6 @@ from lmray.sweep.trial_jobs import apply_values
 Values = dict[str, Any]
 MAX_LISTED = 8
 """Maximum number of sizes that a sentence names."""
-RETENTION_METRIC = "eval.retention_loss"
 
 
 def select_phase(job: SweepJob, trials: Sequence[Trial], phase: str) -> list[Trial]:

@@ -327,7 +327,8 @@ def _summarize_result(
     job: SweepJob, trials: Sequence[Trial], best: Trial | None
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """The result's `metrics` and `details`, which describe the best trial, the baseline and the failures."""
-    names = list_shown_metrics(job, trials)
+    # A pipeline's gate may name the job's own metric before the plan has chosen another objective.
+    names = list(dict.fromkeys([*list_shown_metrics(job, trials), job.job.best_metric]))
     metrics = {}
     details: dict[str, Any] = {"trials": len(trials)}
     if best is not None:

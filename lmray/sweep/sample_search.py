@@ -85,7 +85,7 @@ def list_carried_trials(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
 def compute_rate_factor(job: TrainJob, fraction: float) -> float:
     """The rule's learning rate for `job`, divided by the rule's rate for a `fraction` of the job. The factor is 1 if
     the rule does not know the job's method, adapter or optimizer."""
-    from lmray.sweep.base_models import find_usual_rate
+    from lmray.train.sweep_planning.space import find_usual_rate
 
     return find_usual_rate(job) / find_usual_rate(make_sample_job(job, fraction))
 

@@ -91,7 +91,7 @@ def _choose_first_rate(job: SweepJob, start: Mapping[str, Any], earlier: Sequenc
         start: The values of the model's first trial, with the job's rate.
         earlier: The trials that the model has had.
     """
-    from lmray.sweep.base_models import find_usual_rate
+    from lmray.train.sweep_planning.space import find_usual_rate
 
     if earlier:
         return find_nearest(job.space[RATE], value_of(job.job, RATE, earlier[0].values))

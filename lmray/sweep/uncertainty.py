@@ -27,11 +27,12 @@ from lmray.evaluate.confidence import (
 )
 from lmray.evaluate.scores import SCORES_FILE, read_scores
 from lmray.job import SweepJob
+from lmray.job.sweep import RETENTION_METRIC
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.formatting import find_task_score
 from lmray.sweep.margin import DEFAULT_MARGIN, Margin, PairedScores, Verdict, judge_trials
 from lmray.sweep.pareto import filter_eligible, get_score, list_contenders, pick_best, sort_by_score
-from lmray.sweep.phases import RETENTION_METRIC, find_unpruned_trial, is_pruned
+from lmray.sweep.phases import find_unpruned_trial, is_pruned
 from lmray.sweep.record import Trial, name_repeat, read_repeats
 from lmray.train.example_values import read_example_values
 from lmray.train.validation_digests import read_validation_digests

@@ -80,9 +80,9 @@ def _compute_rate_factor(
     A rate that was twice the usual rate thus stays twice the usual rate, on more rows or with a larger model. The
     factor is 1 if the rule cannot judge both jobs. `folder` is the run folder of `earlier`.
     """
-    from lmray.sweep.base_models import find_usual_rate
     from lmray.train.planning.facts import DataFacts, ModelFacts, parse_facts
     from lmray.train.planning.schedule import count_base_parameters, describe_workload, recommend_rate
+    from lmray.train.sweep_planning.space import find_usual_rate
 
     path = folder / "trials" / trial.id / PLAN
     if not path.is_file():

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar, cast
 
 from lmray.config import dump
 from lmray.config.tree import get_value
@@ -17,7 +17,9 @@ from lmray.errors import ArtifactError
 from lmray.job import Job, SweepJob, TrainJob
 from lmray.job.choices import choose_rows, has_stored_rows
 from lmray.job.inputs import RESUMED_KINDS, keep_resolved_versions
+from lmray.job.space import MODEL_KEY
 from lmray.job.stored import StoredJob, has_key, keep_chosen_values, list_written_keys, read_stored_job
+from lmray.job.sweep import MODEL_NEEDS
 from lmray.store.runs.storage import pull_run_folder
 
 AnyJob = TypeVar("AnyJob", bound=Job)
@@ -57,6 +59,8 @@ def complete_job(job: AnyJob, folder: Path | None = None) -> AnyJob:
         kept = keep_chosen_values(choose_rows(job), stored)
     if job.choices.are_made:
         return kept
+    if isinstance(job, SweepJob) and isinstance(kept, SweepJob) and job.base_model_key == MODEL_KEY:
+        kept = cast(AnyJob, _keep_base_models(job, kept, stored))
     return _apply_rule(kept, only=_list_reopened(job, kept, stored))
 
 
@@ -68,13 +72,31 @@ def choose_values(job: AnyJob) -> AnyJob:
 
 
 def _apply_rule(job: AnyJob, only: Collection[str] | None = None) -> AnyJob:
+    chosen: Any = job
     if isinstance(job, TrainJob | SweepJob):
         if only is None or only:
             from lmray.train.rule import apply_rule
+            from lmray.train.sweep_planning.rule import apply_sweep_rule
 
-            job = apply_rule(job, only=only)
-        _check_choices(job)
-    return job.with_choices(replace(job.choices, are_made=True))
+            chosen = apply_sweep_rule(job, only=only) if isinstance(job, SweepJob) else apply_rule(job, only=only)
+        _check_choices(chosen)
+    return chosen.with_choices(replace(chosen.choices, are_made=True))
+
+
+def _keep_base_models(job: SweepJob, kept: SweepJob, stored: StoredJob) -> SweepJob:
+    """`kept`, which is `job` with the values of its `stored` run, with what was chosen for each model of its space."""
+    earlier = get_value(stored.values, ["space", MODEL_KEY, "choice"]) or []
+    sections = []
+    for section in job.space[MODEL_KEY].choice or ():
+        completed = [one for one in earlier if one == one | section and one.keys() <= {*section, *MODEL_NEEDS}]
+        sections.append(min(completed, key=len, default=section))
+
+    kept = kept.changed({f"space.{MODEL_KEY}.choice": sections})
+    if all(section in earlier for section in sections):
+        return kept
+    from lmray.train.sweep_planning.rule import set_up_base_models
+
+    return set_up_base_models(kept, job.job.model, skip=earlier)
 
 
 def _check_choices(job: TrainJob | SweepJob) -> None:

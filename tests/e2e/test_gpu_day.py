@@ -217,7 +217,7 @@ def check_planning(day):
     day.run(f"lmray new train tickets.csv --address {day.url} > planned.yaml")
     day.run(f"lmray new sweep planned.yaml --address {day.url} > wide.yaml")
     sweep = day.read_file("wide.yaml")
-    assert sweep["job"]["extends"] == "planned.yaml" and sweep["max_concurrent_trials"] == "auto"
+    assert sweep["job"]["extends"] == "planned.yaml" and "adapter.r" in sweep["space"]
 
     on_cpus = "name=slow train.max_steps=1 resources.gpus_per_worker=0"
     assert "runs on CPUs, although" in day.run(f"ray job submit --working-dir . -- lmray run planned.yaml {on_cpus}")

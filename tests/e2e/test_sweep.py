@@ -201,7 +201,7 @@ def test_sweep_in_bucket_tunes_once_and_prunes_to_each_size(
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     pruned = [trial for trial in read_trials(Path(result["run"])) if "model.source" in trial.values]
-    sizes = yaml.safe_load(made.stdout)["space"]["method.remaining"]["choice"]
+    sizes = yaml.safe_load(made.stdout)["space"]["method.remaining"]
     untrained = [trial.values for trial in pruned if trial.step == 0]
     tried = [(values["method.remaining"], values.get("method.criterion")) for values in untrained]
     assert tried == [(0.5, "wanda_sp"), (0.5, "depth"), *((size, None) for size in sizes[1:])]

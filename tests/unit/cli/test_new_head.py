@@ -127,12 +127,11 @@ def test_an_artifact_keeps_its_embedder_only_if_that_decides(cli, tmp_path):
 @pytest.mark.slow
 def test_a_sweep_ranks_by_the_decisions_and_compares_only_embedders(cli, tmp_path):
     job = save(cli("new", "train", "tickets.jsonl", "--model", EMBEDDER))
-    result = cli("new", "sweep", "job.yaml")
-    assert "even if the frozen one is better" in result.err
-    sweep = save(result, "sweep.yaml")
+    sweep = save(cli("new", "sweep", "job.yaml"), "sweep.yaml")
     low, high = sweep.space["train.learning_rate"].loguniform
     assert dict(sweep.objectives) == {"eval.log_loss": "min"} and low < job.train.learning_rate < high
-    assert cli("check", "sweep.yaml").code == 0
+    checked = cli("check", "sweep.yaml")
+    assert checked.code == 0 and "even if the frozen one is better" in checked.out
 
     other = save_model(tmp_path / "decoder", "decoder")
     sweep = save(cli("new", "sweep", "job.yaml", "--base", other), "bases.yaml")

@@ -271,7 +271,7 @@ def test_files_are_written_and_checked_for_the_cluster_and_name_this_machines_pa
     assert (plan["device"], plan["rows_per_step"], plan["sharding"]["name"]) == ("cuda", 8, "ddp")
 
     sweep = yaml.safe_load(cli("new", "sweep", "job.yaml", "--address", URL).out)
-    assert sweep["max_concurrent_trials"] == "auto" and sweep["job"]["extends"].endswith("laptop/project/job.yaml")
+    assert "adapter.r" in sweep["space"] and sweep["job"]["extends"].endswith("laptop/project/job.yaml")
 
 
 @pytest.mark.parametrize("has_packages", [False, True])

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lmray.cli.retraining import _describe_command
-from lmray.config import dump
+from lmray.config import dump_written
 from lmray.context import Result
 from lmray.data.new_labels import find_new_labels
 from lmray.job import load
@@ -17,6 +17,7 @@ from lmray.launcher.removal.run_files import list_kept_files
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import folder_digests, write_json
 from lmray.store.storage.store import open_store, run_folder
+from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
 from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
@@ -88,8 +89,8 @@ def test_labels_of_the_next_version_come_from_its_data(cli, generated, tiny_mode
 def test_finished_sweep_searches_again_unless_its_data_has_only_moved(cli, generated):
     Path("sweep.yaml").write_text(cli("new", "sweep", generated).out)
     sweep = load("sweep.yaml", "search={name: random, num_trials: 1}", *(f"job.{one}" for one in SHORT))
-    write_json(Path("short.yaml"), dump(sweep))
-    SerialEngine(sweep).run()
+    write_json(Path("short.yaml"), dump_written(sweep))
+    SerialEngine(choose_values(sweep.changed({"job.resources.gpus_per_worker": 0}))).run()
     assert list_kept_files(open_store(), sweep.name) == []
 
     moved = "job.data.train.0.source=later.csv"

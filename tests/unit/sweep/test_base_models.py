@@ -10,9 +10,9 @@ import yaml
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from lmray.config import dump
+from lmray.config import dump_written
 from lmray.errors import CapacityError, ConfigError
-from lmray.job import load
+from lmray.job import SweepJob, TrainJob, load
 from lmray.job.space import with_values
 from lmray.new.sweep import scaffold_base_models
 from lmray.pipeline.rescoring import make_evaluation, score_version
@@ -30,6 +30,7 @@ from lmray.sweep.trial_jobs import make_trial_job
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import CHATML, tiny_model_folder
+from lmray.train.choices import choose_values
 from lmray.train.planning.prepare import prepare_training
 from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
@@ -55,10 +56,11 @@ def other(tmp_path_factory) -> Path:
 def scaffold(tiny_model, tiny_data, other, tmp_path):
     def write(changes=None, *, bases=(other,), budget=None, time=lambda job: 600.0):
         job = tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes or {})
-        (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
+        (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump_written(job)))
         found = scaffold_base_models(job, "job.yaml", name=None, bases=[*map(str, bases)], budget=budget, time=time)
         (tmp_path / "sweep.yaml").write_text(found.text)
-        return load(tmp_path / "sweep.yaml"), found.findings
+        sweep = choose_values(load(tmp_path / "sweep.yaml"))
+        return sweep, sweep.choices.lines
 
     return write
 
@@ -96,7 +98,7 @@ def test_the_search_stays_at_a_models_own_rate_while_its_first_trial_runs(make, 
 
 
 def test_a_sweep_over_the_source_alone_starts_every_model_at_the_jobs_rate(make, tiny_model, monkeypatch):
-    monkeypatch.setattr("lmray.sweep.base_models.find_usual_rate", lambda job: 1e-4)
+    monkeypatch.setattr("lmray.train.sweep_planning.space.find_usual_rate", lambda job: 1e-4)
     sources = {"choice": [str(tiny_model), "other/model"], "grid": True}
     sweep = make(space={"model.source": sources, RATE: {"loguniform": [1e-5, 1e-1]}}, search="staged")
     first = Trial("001", sample_next_values(sweep, []), "unfinished")
@@ -132,15 +134,14 @@ def test_another_model_does_not_get_the_revision_of_the_jobs_model(tiny_model, t
 
 
 @pytest.mark.integration
-def test_a_tokenizer_with_more_tokens_loses_no_row_and_no_end_of_an_answer(scaffold, tiny_model, other, tmp_path):
+def test_a_tokenizer_with_more_tokens_loses_no_row_and_no_end_of_an_answer(tiny_model, other, tmp_path):
     rows = [{"prompt": f"{index}", "completion": "say" * 20 + str(index), "topic": index % 6} for index in range(24)]
     data = [{"source": str(write_jsonl(tmp_path / "long.jsonl", rows))}]
-    evaluate = {"tasks": ["exact_match"], "max_new_tokens": 32}
-    changes = {"model__source": str(other), "data__train": data, "data__max_length": 64, "evaluate": evaluate}
     rows += [{"prompt": "short", "completion": "a", "topic": topic} for topic in range(6)]
     write_jsonl(tmp_path / "long.jsonl", rows)
 
-    sweep, _ = scaffold(changes, bases=[tiny_model])
+    job = TrainJob(name="own", model=str(other), data={"train": data, "eval": 0.25})
+    sweep = choose_values(SweepJob(name="bases", job=job, space={"model": [str(other), str(tiny_model)]}))
     trial = make_trial_job(sweep, {"model": sweep.space["model"].choice[1]}, "002")
     assert prepare_training(trial).train.num_dropped == 0
     assert trial.evaluate.max_new_tokens > 62
@@ -156,11 +157,13 @@ def test_the_jobs_own_model_is_named_if_it_loses_more_rows(scaffold, tiny_model,
 
 
 @pytest.mark.integration
-def test_the_batch_stays_and_the_plan_may_split_it(scaffold):
-    fixed = {"train__gradient_accumulation_steps": 2, "train__gradient_checkpointing": False}
-    job = scaffold(fixed)[0].job
-    assert (job.train.global_batch_size, job.train.gradient_accumulation_steps) == (8, 1)
-    assert (job.resources.on_oom, job.train.gradient_checkpointing) == ("halve", None)
+def test_enough_rows_are_scored_to_tell_the_models_apart(tiny_model, other, tmp_path):
+    rows = [{"prompt": f"Room {n}?", "completion": f"Room {n} is free " + "and clean " * 6} for n in range(500)]
+    data = {"train": str(write_jsonl(tmp_path / "rooms.jsonl", rows)), "eval": 0.5}
+    job = TrainJob(name="own", model=str(tiny_model), data=data)
+    sweep = choose_values(SweepJob(name="bases", job=job, space={"model": [str(tiny_model), str(other)]}))
+    assert sweep.job.evaluate.max_examples == 200
+    assert not any(line.startswith("warning") for line in sweep.choices.lines)
 
 
 @pytest.mark.integration
@@ -172,14 +175,14 @@ def test_the_budget_is_shared_equally(scaffold):
 
 
 @pytest.mark.integration
-def test_a_model_that_does_not_fit_here_is_named(scaffold, other):
+def test_a_model_that_does_not_fit_here_gets_the_usual_trials(scaffold, other):
     def time(job):
         if job.model.source == str(other):
             raise CapacityError("the model", "needs 140 GiB")
         return 1.0
 
-    _, findings = scaffold(time=time)
-    assert any(line.startswith("warning") and str(other) in line and "140 GiB" in line for line in findings)
+    sweep, _ = scaffold(budget="2h", time=time)
+    assert (sweep.num_trials, sweep.time_budget_s) == (6, 7200)
 
 
 @pytest.mark.integration

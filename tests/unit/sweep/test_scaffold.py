@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from lmray.config import dump, dump_written
+from lmray.config import dump_written
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.job.space import list_combinations
@@ -17,6 +17,7 @@ from lmray.sweep.sampler import sample_next_values
 from lmray.sweep.trial_jobs import make_trial_job
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
+from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
 
 PRUNE = {"name": "prune", "remaining": 1.0, "multiple_of": 8}
@@ -26,10 +27,10 @@ PRUNE = {"name": "prune", "remaining": 1.0, "multiple_of": 8}
 def scaffold(tiny_model, tiny_data, tmp_path):
     def write(changes=None, *, prune=False, budget=None):
         job = tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes or {})
-        (tmp_path / "my: job.yaml").write_text(yaml.safe_dump(dump(job)))
+        (tmp_path / "my: job.yaml").write_text(yaml.safe_dump(dump_written(job)))
         text = scaffold_sweep(job, "my: job.yaml", name=None, prune=prune, budget=budget, time=lambda _: 1200).text
         (tmp_path / "sweep.yaml").write_text(text)
-        return load(tmp_path / "sweep.yaml")
+        return choose_values(load(tmp_path / "sweep.yaml"))
 
     return write
 
@@ -74,21 +75,21 @@ def test_the_budget_is_trials_or_time(scaffold):
 @pytest.mark.parametrize(("changes", "num_trials"), [({"method": PRUNE}, 12), ({"model__quantization": "nf4"}, 6)])
 def test_compression_is_a_grid_of_score_against_bytes(tiny_model, tiny_data, tmp_path, changes, num_trials):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", evaluate__tasks=["loss", "f1"], **changes)
-    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump_written(job)))
     bases = [str(tiny_model_folder(tmp_path / "small", seed=1))]
     (tmp_path / "sweep.yaml").write_text(scaffold_compression(job, "job.yaml", name=None, bases=bases).text)
-    sweep = load(tmp_path / "sweep.yaml")
+    sweep = choose_values(load(tmp_path / "sweep.yaml"))
     assert sweep.objectives == {"eval.f1": "max", "model.bytes": "min"} and sweep.num_trials == num_trials
     assert is_baseline(sweep, Trial("001", sample_next_values(sweep, []), "finished"))
 
 
 def test_compression_leaves_out_the_schemes_that_a_model_cannot_have(tiny_model, tiny_data, tmp_path):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", model__quantization="nf4", evaluate__tasks=["f1"])
-    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump_written(job)))
     bases = [str(tiny_model_folder(tmp_path / "odd", intermediate_size=40))]
     scaffold = scaffold_compression(job, "job.yaml", name=None, bases=bases)
     (tmp_path / "sweep.yaml").write_text(scaffold.text)
-    sweep = load(tmp_path / "sweep.yaml")
+    sweep = choose_values(load(tmp_path / "sweep.yaml"))
     assert list(sweep.space["output.quantize"].choice) == [None, "w8a8"]
     assert any("w4a16" in line and "40" in line for line in scaffold.findings)
 
@@ -139,9 +140,9 @@ def test_bases_with_other_tokens_are_compared_by_a_task(tiny_model, tiny_data, t
     template = base / "chat_template.jinja"
     template.write_text("Hello. " + template.read_text())
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store")
-    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump_written(job)))
     (tmp_path / "sweep.yaml").write_text(scaffold_compression(job, "job.yaml", name=None, bases=[str(base)]).text)
-    sweep = load(tmp_path / "sweep.yaml")
+    sweep = choose_values(load(tmp_path / "sweep.yaml"))
     assert sweep.quality_metric == "eval.f1"
     check_sweep(sweep, tmp_path / "none")
 
@@ -160,7 +161,7 @@ def test_bases_with_other_tokens_are_compared_by_a_task(tiny_model, tiny_data, t
     ],
 )
 def test_the_tasks_score_is_the_objective_or_stands_beside_it(scaffold, monkeypatch, changes, objective, stops_early):
-    monkeypatch.setattr("lmray.sweep.objective.MIN_ACCURACY_EXAMPLES", 2)
+    monkeypatch.setattr("lmray.train.sweep_planning.objective.MIN_ACCURACY_EXAMPLES", 2)
     sweep = scaffold({"evaluate__tasks": ["loss", "decode_speed", "exact_match"], **changes})
     assert (sweep.quality_metric, sweep.stops_early) == (objective, stops_early)
     assert [task.name for task in make_trial_job(sweep, {}, "001").evaluate.tasks] == ["exact_match"]
@@ -178,10 +179,11 @@ def test_few_decisions_are_ranked_by_their_log_loss(scaffold, tmp_path, num_rows
 
 
 def test_a_threshold_for_the_loss_is_not_applied_to_a_score(scaffold, monkeypatch):
-    monkeypatch.setattr("lmray.sweep.objective.MIN_ACCURACY_EXAMPLES", 2)
+    monkeypatch.setattr("lmray.train.sweep_planning.objective.MIN_ACCURACY_EXAMPLES", 2)
     stopping = {"train__eval_steps": 2, "train__early_stopping_patience": 2, "train__early_stopping_threshold": 0.05}
-    job = scaffold({"evaluate__tasks": ["exact_match"], **stopping}).job
-    assert (job.best_metric, job.train.early_stopping_threshold) == ("eval.exact_match", 0.0)
+    sweep = scaffold({"evaluate__tasks": ["exact_match"], **stopping})
+    assert (sweep.job.best_metric, sweep.job.train.early_stopping_threshold) == ("eval.loss", 0.05)
+    assert sweep.quality_metric == "eval.exact_match" and not sweep.stops_early
 
 
 @pytest.mark.integration

@@ -8,12 +8,13 @@ import pytest
 import yaml
 from transformers import Qwen2Config, Qwen2ForCausalLM, set_seed
 
-from lmray.config import dump
+from lmray.config import dump_written
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.new.sweep import scaffold_compression, scaffold_sweep
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_tokenizer
+from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
 
 PRUNE = {"name": "prune", "remaining": 0.7, "multiple_of": 8}
@@ -61,15 +62,16 @@ def test_what_cannot_keep_the_heads_is_refused(qwen2, tiny_data, tmp_path, chang
 def test_generated_sweeps_keep_the_heads_of_such_a_family_only(qwen2, tiny_model, tiny_data, tmp_path):
     def generate(model, method, bases=()):
         job = tiny_job(model, tiny_data, tmp_path / "store", method=method, evaluate__tasks=["loss", "f1"])
-        (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
+        (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump_written(job)))
         if bases:
             scaffold = scaffold_compression(job, "job.yaml", name=None, bases=bases)
         else:
             scaffold = scaffold_sweep(job, "job.yaml", name=None, prune=True, budget=None, time=lambda _: 1)
         (tmp_path / "sweep.yaml").write_text(scaffold.text)
-        return load(tmp_path / "sweep.yaml").job.method
+        return choose_values(load(tmp_path / "sweep.yaml")).job.method
 
     assert generate(qwen2, "sft").keep_heads
     assert not generate(tiny_model, "sft").keep_heads
-    own = generate(tiny_model, PRUNE | {"shape": "padded"}, [str(qwen2)])
+    assert generate(qwen2, PRUNE | {"shape": "padded"}).shape == "padded", "which cannot keep the heads"
+    own = generate(tiny_model, PRUNE, [str(qwen2)])
     assert own.keep_heads and own.multiple_of == PRUNE["multiple_of"]

@@ -53,7 +53,7 @@ USERS = {
 def resume(tree, record):
     stored = parse_stored_job(yaml.safe_dump(record), "job.yaml")
     job = keep_chosen_values(decode_job(Document("job", tree)), stored)
-    return job, list_changes(stored.values, job, ignore=["resources", "job.resources"])
+    return job, list_changes(stored.values, job, ignore=["resources", "job.resources", "max_concurrent_trials"])
 
 
 def test_a_value_is_chosen_if_it_equals_its_old_default():

@@ -16,11 +16,11 @@ from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.sweep import QUANTIZE_KEY
 from lmray.models.loading.source import find_job_model
-from lmray.sweep.probes import list_probes, make_probe_job, make_space_error, spread_values
 from lmray.train.planning.quantization import check_scheme
 from lmray.train.planning.schedule import count_steps
 from lmray.train.planning.shape import read_job_shape
 from lmray.train.planning.steps import check_layers, check_pruning, check_reference, check_virtual_tokens
+from lmray.train.sweep_planning.probes import list_probes, make_probe_job, make_space_error, spread_values
 
 MODEL_KEYS = ("model*", "method*", "adapter*", "train.gradient_checkpointing", "train.torch_compile", QUANTIZE_KEY)
 """Keys whose values may not suit the model."""
