@@ -111,7 +111,7 @@ class _DataChooser:
         self.lines_before_split: list[str] | None = None
         """None unless the fraction to hold out was chosen here."""
         self.has_guessed = False
-        self.names_split = "eval" in data.model_fields_set
+        self.names_split = "eval" in data.model_fields_set and (data.eval is None or bool(data.eval.model_fields_set))
         """Whether the user has said how the rows are split. A doubt about the split is then only a warning."""
 
     def reword(self, hint: str, where: str) -> str:

@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.config import Document, decode, dump, dump_written
+from lmray.config.writer import to_inline_yaml
 from lmray.data.mappings.decision import Decision
-from lmray.data.spec import DataSource, DataSpec
-from lmray.errors import ArtifactError, ConfigError, RemoteError
+from lmray.data.spec import DataSource, DataSpec, EvalData
+from lmray.errors import ArtifactError, ConfigError, DataError, RemoteError
 from lmray.job.base import Choices, Job
 from lmray.job.changes import SOURCES, list_changes
 from lmray.job.evaluate import EvaluateJob
+from lmray.job.federate import FederateJob
 from lmray.job.stored import StoredJob, list_written_keys
 from lmray.job.sweep import SweepJob
 from lmray.job.synthesize import SynthesizeJob
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from lmray.data.choose import RowKind, RowUse
 
 AnyJob = TypeVar("AnyJob", bound=Job)
+AnyFederation = TypeVar("AnyFederation", bound=FederateJob)
 ROW_KINDS: dict[str, RowKind] = {"pairs": "preferences", "unpaired": "preferences", "prompts": "prompts"}
 """A method's `data_kind`, where its rows are no answers."""
 logger = get_logger(__name__)
@@ -50,7 +53,7 @@ def _reads_stored_rows(job: Job, stored: StoredJob) -> bool:
     # A file may have moved, but a pattern or a folder may have been replaced by some of its files.
     has_several = any(glob.has_magic(one.source) or Path(one.source).expanduser().is_dir() for one in data.train)
     changed = list_changes(stored.values, job, ignore=() if has_several else SOURCES)
-    return not any(name.startswith((f"{key}.train", f"{key}.eval")) for name in changed)
+    return not any(name.startswith((f"{key}.train", f"{key}.eval", "sites")) for name in changed)
 
 
 def _fits_kept_mappings(job: Job, kept: Job) -> bool:
@@ -68,6 +71,8 @@ def _find_data(job: Job) -> tuple[str, DataSpec | None]:
     """The dotted key and the value of the section whose open fields a plan chooses."""
     if isinstance(job, SweepJob):
         return "job.data", job.job.data
+    if isinstance(job, FederateJob):
+        return "job.data", None if job.superlink else job.pooled_job.data
     if isinstance(job, SynthesizeJob) and job.data.train:
         return "data", decode(DataSpec, Document(job.name, dump_written(job.data)))
     return "data", job.data if isinstance(job, TrainJob) else None
@@ -80,6 +85,8 @@ def choose_rows(job: AnyJob, *, splits: bool = True) -> AnyJob:
     Raises:
         DataError: The columns or the labels of a source have several readings.
     """
+    if isinstance(job, FederateJob) and not (job.choices.are_made or job.partitions_data):
+        return record_choices(job, *_choose_site_rows(job, splits=splits))
     key, data = _find_data(job)
     if data is None or job.choices.are_made:
         return job
@@ -88,6 +95,7 @@ def choose_rows(job: AnyJob, *, splits: bool = True) -> AnyJob:
     given = job
     job, lines = _choose_pooling(job)
     training = job.job if isinstance(job, SweepJob) else job
+    # A federation trains answers as text, and so does the training on a synthesis.
     use = _describe_training(training, job.storage) if isinstance(training, TrainJob) else RowUse("answers")
     chosen, data_lines = choose_data(data, replace(use, splits=splits), key)
     if use.needs_decisions:  # a mapping that is still open is now final, so that the job's own checks see it
@@ -97,6 +105,49 @@ def choose_rows(job: AnyJob, *, splits: bool = True) -> AnyJob:
     if dump_written(chosen) != dump_written(data):
         job = job.changed({key: dump_written(chosen)})
     return record_choices(given, job, [*lines, *data_lines])
+
+
+def _choose_site_rows(job: AnyFederation, *, splits: bool) -> tuple[AnyFederation, list[str]]:
+    """Returns `job` with the columns of each site's own data and with one split for all sites, and the plan's lines."""
+    from lmray.data.choose import RowUse, choose_data
+
+    data = job.job.data
+    if data.eval is None:  # a site's rows stay with it, so those that are marked as held out cannot validate all sites
+        data = data.model_copy(update={"eval": EvalData()})
+    assert data.eval is not None
+    changes: dict[str, Any] = {}
+    lines = []
+
+    site_splits = []
+    use = RowUse(
+        "answers", splits=splits, takes_images=partial(has_image_model, job.job, job.storage or job.job.storage)
+    )
+    for index, site in enumerate(job.sites):
+        if not site.data:  # it is behind a `superlink`
+            continue
+        try:
+            chosen, site_lines = choose_data(data.model_copy(update={"train": site.data}), use, "job.data")
+        except DataError as error:
+            error.hint = error.hint and error.hint.replace("job.data.train", f"sites.{index}.data")
+            raise
+        changes[f"sites.{index}.data"] = dump_written(chosen)["train"]
+        site_splits.append(chosen.eval)
+        site_lines = [line for line in site_lines if not line.startswith("chosen     job.data.eval")]
+        lines += [line.replace("job.data.train", f"sites.{index}.data") for line in site_lines]
+    if changes and job.job.data.train == job.sites[0].data:  # validation sources inherit its mapping
+        changes["job.data.train"] = changes["sites.0.data"]
+
+    fields: dict[str, Any] = {}
+    if not data.eval.sources:
+        fields["split"] = max((one.split for one in site_splits if one and one.split), default=data.eval.split)
+        for name in ("by", "stratify"):
+            values = {getattr(one, name, None) for one in site_splits}
+            if len(values) == 1 and (value := values.pop()):
+                fields[name] = value
+    if fields := {name: value for name, value in fields.items() if name not in data.eval.model_fields_set}:
+        changes["job.data.eval"] = dump_written(data.eval) | fields
+        lines.append(f"chosen     job.data.eval: {to_inline_yaml(fields)}; each site holds out some of its own rows")
+    return job.changed(changes), lines
 
 
 def record_choices(given: Job, chosen: AnyJob, lines: Sequence[str]) -> AnyJob:

@@ -150,6 +150,14 @@ class FederateJob(Job):
         """Optimizer steps of each site over all rounds."""
         return self.rounds * self.local_steps
 
+    @property
+    def pooled_job(self) -> TrainJob:
+        """`job` on the rows of all sites, for the steps of all rounds. A plan chooses what `job` leaves out by it."""
+        sources = tuple(source for site in self.sites for source in site.data)
+        data = self.job.data.model_copy(update={"train": sources or self.job.data.train})
+        args = self.job.train.model_copy(update={"max_steps": self.steps})
+        return self.job.model_copy(update={"data": data, "train": args, "storage": self.storage or self.job.storage})
+
     def request_resources(self) -> ResourceRequest:
         """All sites, in units of the largest."""
         largest = max(self.sites, key=lambda site: (site.gpus, site.cpus))
@@ -159,18 +167,19 @@ class FederateJob(Job):
     @model_validator(mode="before")
     @classmethod
     def _default_train_data(cls, value: object):
-        """If the sites have their own data, `job.data.train` is optional."""
+        """`job.name` is optional, and so is `job.data.train` if the sites have their own data."""
         if not isinstance(value, Mapping) or not isinstance(value.get("job"), Mapping):
             return value
         value = expand_short_forms(cls, Document("federation", dict(value))).tree
-        job = value["job"]
+        job = {"name": value["name"], **value["job"]} if "name" in value else value["job"]
+        value = {**value, "job": job}
         sites = value.get("sites") or ()
         data = job.get("data") or {}
         first = next((site["data"] for site in sites if isinstance(site, Mapping) and site.get("data")), None)
-        if value.get("superlink") and isinstance(
-            validation := data.get("eval") if isinstance(data, Mapping) else None, Mapping
-        ):
-            first = validation.get("sources") or [{"source": "python:sites"}]  # never read
+        if value.get("superlink") and isinstance(data, Mapping):
+            validation = data.get("eval")
+            sources = validation.get("sources") if isinstance(validation, Mapping) else None
+            first = sources or [{"source": "python:sites"}]  # never read
         if first is None or not isinstance(data, Mapping) or data.get("train"):
             return value
         return {**value, "job": {**job, "data": {**data, "train": first}}}
@@ -202,7 +211,7 @@ class FederateJob(Job):
         sources = [*job.data.train, *(source for site in self.sites for source in site.data)]
         if self.superlink is not None and self.sites[0].data:
             raise ValueError("sites behind `superlink` bring their own data; hint: `sites: [{name: ...}]`")
-        if job.data.eval is None:
+        if job.lacks_validation:
             raise ValueError("`job` has no validation set to check rounds on; hint: add `eval: {split: 0.1}`")
         if not job.adapter.is_pure_lora or job.model.add_tokens:
             found = f"sites aggregate LoRA updates, but this `{job.adapter.name}` trains something else"

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 from lmray.config import dump
 from lmray.config.tree import get_value
 from lmray.errors import ArtifactError
-from lmray.job import Job, SweepJob, TrainJob
+from lmray.job import FederateJob, Job, SweepJob, TrainJob
 from lmray.job.choices import choose_rows, has_stored_rows
 from lmray.job.inputs import RESUMED_KINDS, keep_resolved_versions
 from lmray.job.space import MODEL_KEY
@@ -73,7 +73,7 @@ def choose_values(job: AnyJob) -> AnyJob:
 
 def _apply_rule(job: AnyJob, only: Collection[str] | None = None) -> AnyJob:
     chosen: Any = job
-    if isinstance(job, TrainJob | SweepJob):
+    if isinstance(job, TrainJob | SweepJob | FederateJob):
         if only is None or only:
             from lmray.train.rule import apply_rule
             from lmray.train.sweep_planning.rule import apply_sweep_rule
@@ -99,9 +99,9 @@ def _keep_base_models(job: SweepJob, kept: SweepJob, stored: StoredJob) -> Sweep
     return set_up_base_models(kept, job.job.model, skip=earlier)
 
 
-def _check_choices(job: TrainJob | SweepJob) -> None:
+def _check_choices(job: TrainJob | SweepJob | FederateJob) -> None:
     """Raises the ConfigError of a written value that needs a method, a task or a validation that `job` has not got."""
-    prefix = "job." if isinstance(job, SweepJob) else ""
+    prefix = "" if isinstance(job, TrainJob) else "job."
     values = dump(job)
     written = list_written_keys(job)
 
@@ -116,8 +116,8 @@ def _list_reopened(job: Job, kept: Job, stored: StoredJob) -> set[str]:
     written = list_written_keys(job)
     reopened = {key for key in stored.written if not has_key(written, key)}
 
-    prefix = "job." if isinstance(kept, SweepJob) else ""
-    training = kept.job if isinstance(kept, SweepJob) else kept
+    training = kept.job if isinstance(kept, SweepJob | FederateJob) else kept
+    prefix = "" if training is kept else "job."
     if not isinstance(training, TrainJob) or training.validation_task is not None:  # its limits decide the weights
         return reopened
 

@@ -31,7 +31,7 @@ from lmray.evaluate.lengths import count_longest_completion
 from lmray.evaluate.retrieval import check_queries
 from lmray.evaluate.task_choice import choose_tasks
 from lmray.inference.engines._native.slot_core import check_layer_types
-from lmray.job import Job, SweepJob, TrainJob
+from lmray.job import FederateJob, Job, SweepJob, TrainJob
 from lmray.job.choices import record_choices
 from lmray.job.hyperparameters import (
     BATCH_SIZE,
@@ -87,7 +87,7 @@ BATCH_FIELDS = ("train.global_batch_size", "train.gradient_accumulation_steps", 
 
 
 def apply_rule(job: AnyJob, *, only: Collection[str] | None = None) -> AnyJob:
-    """Returns the training job or the sweep `job` with a value for each field that it leaves to the rule.
+    """Returns the training job, sweep or federation `job` with a value for each field that it leaves to the rule.
 
     Args:
         only: The dotted keys that may be chosen. The default is all that are not written.
@@ -96,6 +96,10 @@ def apply_rule(job: AnyJob, *, only: Collection[str] | None = None) -> AnyJob:
         LmrayError: The model or the data cannot be read, or a row exceeds the model's context.
     """
     rule = _Rule(job, only)
+    if isinstance(job, FederateJob):
+        rule.choose_for_sites(has_rows=job.superlink is None)
+        return record_choices(job, rule.outer, rule.lines)
+
     rule.inherit_from_adapter()
     rule.choose_for_embedder()
     rule.choose_pretraining()
@@ -118,8 +122,8 @@ class _Rule:
 
     def __init__(self, job: Any, only: Collection[str] | None):
         self.outer = job
-        """The training job, or the sweep around it, with the choices so far."""
-        self.prefix = "job." if isinstance(job, SweepJob) else ""
+        """The training job, or the sweep or the federation around it, with the choices so far."""
+        self.prefix = "" if isinstance(job, TrainJob) else "job."
         self.varied = list(job.space) if isinstance(job, SweepJob) else []
         self.written = list_written_keys(self.job)
         self.only = None if only is None else [key.removeprefix(self.prefix) for key in only]
@@ -128,6 +132,8 @@ class _Rule:
 
     @property
     def job(self) -> TrainJob:
+        if isinstance(self.outer, FederateJob):
+            return self.outer.pooled_job
         if not isinstance(self.outer, SweepJob):
             return self.outer
         return self.outer.job.model_copy(update={"storage": self.outer.storage or self.outer.job.storage})
@@ -563,6 +569,31 @@ class _Rule:
         if self._is_open("method.search_fraction") or self._is_open("method.search_loss"):
             settings = {f"method.{name}": value for name, value in choose_search_settings(self.job).items()}
             self._take(settings, "else the mask search would have too few tokens")
+
+    def choose_for_sites(self, *, has_rows: bool) -> None:
+        """A federation's own plan decides each site's batch and steps. Without `has_rows`, the data is out of reach."""
+        self.inherit_from_adapter()
+        self.choose_for_optimizer()
+        if has_rows:
+            self.choose_pretraining()
+            self.set_up_model()
+            self.choose_max_length()
+            self.choose_tasks()
+            self.choose_limits()
+        elif not self.job.data.packing and not self.job.method.concat_mode and self._stops_at_long_rows:
+            values = {"data.max_length": _count_room(self.job), "data.over_long": "error"}
+            self._take(values, "the sites keep every row that fits the model")
+
+        if not self._is_open(RATE_KEY):
+            return
+        job = self.job
+        if has_rows:
+            workload = self._measure_workload()
+        else:
+            num_rows = self.outer.steps * job.global_batch_size
+            workload = Workload(num_rows, num_rows, num_parameters=self._num_parameters).with_method(job)
+        chosen = choose_settings(workload, batch_size=job.global_batch_size, max_steps=self.outer.steps)
+        self._take({RATE_KEY: chosen.learning_rate}, chosen.reasons["learning_rate"])
 
     def choose_grace_steps(self) -> None:
         """A long trial is not judged before a quarter of its steps, when it is still in its warmup."""
