@@ -11,13 +11,14 @@ import pytest
 import lmray
 from lmray.cli.new import DEFAULT_MODEL
 from lmray.config import Document, decode, dump, read_document
-from lmray.job import KINDS
+from lmray.config.short_forms import expand_short_forms
+from lmray.job import JOB_READING, KINDS
 from tests.architecture.source import ROOT, files, name_of
 from tests.pooling_models import HUB_MODELS
 
 CONFIGS = [path for path in files() if path.parent.parent == ROOT / "configs"]
 """Deeper folders hold sample data."""
-KEPT = {f"artifact:{kept}" for path in CONFIGS if (kept := read_document(path).tree.get("output", {}).get("artifact"))}
+KEPT = {f"artifact:{lmray.load(path).output.artifact}" for path in CONFIGS if path.parent.name == "train"}
 """Artifacts that other configs register."""
 BANKING77 = "https://raw.githubusercontent.com/PolyAI-LDN/task-specific-datasets/master/banking_data/"
 """Where its authors publish it; no package has it."""
@@ -57,7 +58,7 @@ def test_a_dumped_config_decodes_to_the_same_job(path):
 
 @pytest.mark.parametrize("path", CONFIGS, ids=name_of)
 def test_a_config_refers_to_known_models_packages_and_files_of_the_repository_only(path):
-    texts = dict(strings(read_document(path).tree))
+    texts = dict(strings(expand_short_forms(KINDS[path.parent.name], read_document(path, JOB_READING)).tree))
     for where, value in texts.items():
         server = texts.get(where.replace("model.source", "server.url"), "")
         if value.startswith(BANKING77) or server == LOCAL_CHAT_SERVER:  # that address, or a model's name there
@@ -90,7 +91,7 @@ def test_the_schema_of_a_kind_accepts_its_configs_and_refuses_an_unknown_key(kin
     check = jsonschema.Draft202012Validator(schema)
     for path in CONFIGS:
         if path.parent.name == kind:
-            tree = read_document(path).tree
+            tree = read_document(path, JOB_READING).tree
             assert [error.message for error in check.iter_errors(tree)] == [], name_of(path)
             assert not check.is_valid({**tree, "nmae": "x"})
 

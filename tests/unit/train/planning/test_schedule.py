@@ -125,7 +125,9 @@ def test_no_shipped_job_is_warned_of_its_rate():
     for path in (ROOT / "configs/train").glob("*.yaml"):
         size = re.search(r"-(\d+)b", path.stem)
         num_parameters = int(size[1]) * 10**9 if size else 135_000_000
-        assert not list_rate_warnings(load(path), num_parameters, num_rows=3000), path.name
+        job = load(path)
+        if "learning_rate" in job.train.model_fields_set:  # else its plan takes the rule's
+            assert not list_rate_warnings(job, num_parameters, num_rows=3000), path.name
 
 
 @pytest.mark.integration
