@@ -50,9 +50,6 @@ MIN_EVAL_STEPS = 5
 PATIENCE = 3
 MIN_ACCURACY_EXAMPLES = 200
 """Minimum validation examples to select by accuracy; with fewer, one row is more than half a point."""
-SAVE_INTERVAL_S = 600
-NEVER_STEPS = 1_000_000
-"""A `save_steps` that leaves the checkpoints to `save_interval_s`."""
 
 RANK = 16
 LARGE_RANK = 64
@@ -139,8 +136,6 @@ class Hyperparameters:
     metric_for_best_model: str | None = None
     global_batch_size: int = BATCH_SIZE
     rank: int = RANK
-    save_steps: int | None = None
-    save_interval_s: int | None = None
 
 
 def choose_settings(
@@ -169,23 +164,7 @@ def choose_settings(
     is_large = workload.family == "supervised" and workload.num_supervised_tokens >= LARGE_RANK_TOKENS
     rank = LARGE_RANK if is_large and not workload.is_online else RANK
     chosen = Hyperparameters(rate, epochs, reasons, global_batch_size=batch_size, rank=rank)
-    chosen = _add_validation(chosen, workload, trained_epochs)
-
-    # An online method stores its rollouts for `save_steps` steps, and a mask search saves by steps only.
-    if workload.is_online or workload.prunes:
-        return chosen
-    saving = {
-        "save_interval_s": "seconds between checkpoints",
-        "save_steps": "so that checkpoints are saved by time, however short a step is",
-    }
-    return replace(
-        chosen, save_interval_s=SAVE_INTERVAL_S, save_steps=NEVER_STEPS, reasons={**chosen.reasons, **saving}
-    )
-
-
-def choose_hyperparameters(num_sequences: int, num_eval: int, *, batch_size: int = BATCH_SIZE) -> Hyperparameters:
-    """`choose_settings` for SFT with LoRA on `num_sequences` unpacked examples, at least one, and a model of 8B."""
-    return choose_settings(Workload(num_sequences, num_sequences, num_eval), batch_size=batch_size)
+    return _add_validation(chosen, workload, trained_epochs)
 
 
 def choose_batch_size(workload: Workload) -> int:
@@ -221,12 +200,6 @@ def select_by_decisions(chosen: Hyperparameters, num_eval: int) -> Hyperparamete
         reasons["early_stopping_patience"] = "stops after this many evaluations without a better score"
     reasons["metric_for_best_model"] = reason
     return replace(chosen, reasons=reasons, metric_for_best_model=metric)
-
-
-def keep_saving_by_steps(chosen: Hyperparameters) -> Hyperparameters:
-    """`chosen` without its settings for checkpoints, for a job whose user wants them by steps."""
-    reasons = {name: reason for name, reason in chosen.reasons.items() if name not in ("save_steps", "save_interval_s")}
-    return replace(chosen, reasons=reasons, save_steps=None, save_interval_s=None)
 
 
 def knows_rate(job: TrainJob) -> bool:

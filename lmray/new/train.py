@@ -44,14 +44,17 @@ from lmray.data.source_rows import has_split_files
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
+from lmray.models.vision.processor import IMAGE_PROCESSOR_FILE
+from lmray.store.storage.files import read_json
 from lmray.train.planning.data_facts import describe_skipped, make_visible
-from lmray.train.sample_settings import WITHOUT_TILES, splits_images
 
 GENERATE_NOTE = "           with `--generate`, it writes the label as text instead, in a chat"
 MAX_SHOWN_COLUMNS = 40
 MAX_SHOWN_TURNS = 4
 MAX_SHOWN_CHARS = 300
 FILE_SUFFIXES = (*SUFFIXES, ".gz")
+WITHOUT_TILES = {"processor_kwargs": {"do_image_splitting": False}}
+"""The section `model.vision` for CPUs, on which each tile costs as much as a whole image."""
 ENTRY = "dataset_info.json:"
 """Precedes the dataset name in a LLaMA-Factory source."""
 
@@ -108,11 +111,16 @@ def scaffold_train_job(
     )
 
     tree = {"model": model, "data": draft.format_data()}
-    if draft.examples.has_images and not on_gpu and splits_images(found):
+    if draft.examples.has_images and not on_gpu and _splits_images(found.folder):
         tree["model"] = {"source": model, "vision": WITHOUT_TILES}
     if not draft.examples.has_chats and any(override.startswith("method.") for override in overrides):
         tree["method"] = {"name": "pretrain"}  # its fields need its name
     return Scaffold(render_train_job({"name": name, **tree}, overrides), draft.notes)
+
+
+def _splits_images(folder: Path) -> bool:
+    path = folder / IMAGE_PROCESSOR_FILE
+    return path.is_file() and bool(read_json(path, hint="download the model again").get("do_image_splitting"))
 
 
 def render_train_job(tree: Mapping[str, Any], overrides: Sequence[str]) -> str:

@@ -6,8 +6,6 @@ from collections.abc import Mapping
 from functools import partial
 
 from lmray.common.redaction import redact_urls
-from lmray.components.adapters.full import Full
-from lmray.components.methods.embed import Embed
 from lmray.config import dump
 from lmray.config.writer import to_inline_yaml
 from lmray.errors import ConfigError
@@ -20,7 +18,6 @@ from lmray.evaluate.suspect_labels import SUSPECTS_FILE, save_suspect_labels
 from lmray.evaluate.task_choice import SAMPLE_SIZE, choose_embedder, choose_tasks
 from lmray.inference.engines._native.slot_core import check_layer_types
 from lmray.job import TrainJob
-from lmray.job.hyperparameters import Workload, choose_settings, keep_saving_by_steps, select_by_decisions
 from lmray.models.default_models import (
     LARGER_EMBEDDER,
     MULTILINGUAL_EMBEDDER,
@@ -74,8 +71,7 @@ def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Bas
         embedder = choose_embedder(prepared.examples.train) if job.has_only_decisions else None
         baselines["next"] = choose_next_run(job, has_peaked=has_peaked, embedder=embedder)
         if embedder is not None and not job.method.pooling:
-            num_train = len(prepared.examples.train)
-            baselines["embedder"] = make_embedder_run(job, embedder, num_train, len(prepared.examples.eval))
+            baselines["embedder"] = make_embedder_run(job, embedder)
 
     if outcome.suspects is not None and LINEAR_CLASSIFIER in baselines["scores"]:
         save = partial(save_suspect_labels, ctx.folder, outcome.suspects)
@@ -123,9 +119,9 @@ def choose_next_run(job: TrainJob, *, has_peaked: bool, embedder: str | None = N
     return NextRun(purpose="train twice as long", overrides=overrides)
 
 
-def make_embedder_run(job: TrainJob, source: str, num_train: int, num_eval: int) -> NextRun:
-    """The changes that train the small embedder `source` and its head on the rows of a language model's `job`, with
-    the hyperparameters of `lmray new train`."""
+def make_embedder_run(job: TrainJob, source: str) -> NextRun:
+    """The changes that train the small embedder `source` and its head on the rows of a language model's `job`. Its
+    plan chooses the hyperparameters."""
     # `null` empties a section, whose settings were for the language model. The overrides after it fill it again.
     overrides = _rename(job, "embedder") | {
         "model": "null",
@@ -145,15 +141,8 @@ def make_embedder_run(job: TrainJob, source: str, num_train: int, num_eval: int)
         if applies:
             overrides[key] = value
 
-    draft = job.model_copy(update={"method": Embed(), "adapter": Full()})
-    num_parameters = SMALL_EMBEDDER.download_bytes // 4  # it is stored in float32
-    workload = Workload(num_train, num_train, num_eval, num_parameters=num_parameters).with_method(draft)
-    chosen = select_by_decisions(keep_saving_by_steps(choose_settings(workload)), num_eval)
     overrides["train"] = "null"
-    overrides["train.per_device_train_batch_size"] = str(chosen.global_batch_size)
-    for name in ("global_batch_size", *chosen.reasons):
-        field = f"train.{name}"
-        overrides[field] = to_inline_yaml(getattr(chosen, name))
+    overrides["train.seed"] = str(job.train.seed)
     return NextRun(
         purpose="train an embedder with a linear head, which is cheaper and often better", overrides=overrides
     )

@@ -22,10 +22,6 @@ from lmray.errors import ConfigError
 from lmray.evaluate.lengths import count_longest_completion
 from lmray.evaluate.task_choice import choose_tasks
 from lmray.inference.engines._native.slot_core import check_layer_types
-from lmray.job.hyperparameters import (
-    BATCH_SIZE,
-    choose_hyperparameters,
-)
 from lmray.models.chat import ChatSettings
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.loading.load import has_template, load_config, load_tokenizer, read_stop_token_ids
@@ -86,15 +82,6 @@ def choose_max_length(lengths: np.ndarray, positions: int | None) -> int:
     longest = int(lengths.max())
     length = longest if longest <= 1.5 * p99 else p99
     return min(math.ceil(length / 64) * 64, positions or length)
-
-
-def choose_schedule(num_sequences: int, max_micro_batch: int | None, *, on_gpu: bool) -> dict[str, Any]:
-    """Epochs without early stopping, micro-batch size and gradient accumulation for `num_sequences` per epoch. On a
-    CPU, a micro-batch of two is as fast as a larger one."""
-    limit = min(BATCH_SIZE if on_gpu else 2, max_micro_batch or 1)
-    micro_batch = 2 ** int(math.log2(limit))
-    epochs = choose_hyperparameters(num_sequences, 0).num_train_epochs
-    return {"epochs": epochs, "rows": micro_batch, "accumulation": BATCH_SIZE // micro_batch}
 
 
 def choose_model_section(

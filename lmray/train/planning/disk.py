@@ -19,7 +19,6 @@ from lmray.components.sharding.base import Sharding
 from lmray.config.places import store_place
 from lmray.context import RunContext
 from lmray.job import TrainJob
-from lmray.job.hyperparameters import NEVER_STEPS
 from lmray.models.loading.hub_models import count_download, count_shards, make_download_need
 from lmray.models.loading.load import load_config
 from lmray.models.precision import get_stored_dtype
@@ -31,6 +30,8 @@ from lmray.store.storage.files import LARGE_BYTES
 from lmray.store.storage.store import run_folder
 from lmray.train.planning.facts import ModelFacts
 
+NEVER_STEPS = 1_000_000
+"""A `save_steps` that leaves the checkpoints to `save_interval_s`."""
 SHRINK_HINT = "train an adapter, or with a smaller optimizer state (`train.optim`)"
 
 

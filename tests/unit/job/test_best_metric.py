@@ -8,7 +8,7 @@ from lmray.config import Document, decode, dump, dump_for_run_key
 from lmray.errors import ConfigError
 from lmray.job import FederateJob, TrainJob
 from lmray.job.best_metric import FIELD
-from lmray.job.hyperparameters import choose_hyperparameters, select_by_decisions
+from lmray.job.hyperparameters import Workload, choose_settings, select_by_decisions
 
 DATA = {"train": [{"source": "rows.jsonl"}], "eval": {"split": 0.1}}
 JOB = TrainJob.model_validate(
@@ -57,6 +57,6 @@ def test_a_federation_refuses_a_score():
 
 @pytest.mark.parametrize(("num_eval", "metric"), [(5, None), (24, "log_loss"), (200, "accuracy")])
 def test_new_jobs_select_by_accuracy_only_with_enough_rows(num_eval, metric):
-    chosen = select_by_decisions(choose_hyperparameters(1000, num_eval), num_eval)
+    chosen = select_by_decisions(choose_settings(Workload(1000, 1000, num_eval)), num_eval)
     assert chosen.metric_for_best_model == metric
     assert ("metric_for_best_model" in chosen.reasons) == (metric is not None)

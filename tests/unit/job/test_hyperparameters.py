@@ -12,7 +12,6 @@ from lmray.job.hyperparameters import (
     LONG_STEPS,
     Hyperparameters,
     Workload,
-    choose_hyperparameters,
     choose_settings,
     compute_rate_limit,
 )
@@ -54,14 +53,14 @@ def count_steps(workload: Workload, chosen: Hyperparameters) -> int:
     ],
 )
 def test_small_data_is_repeated_and_stops_early_if_it_can_be_validated(num_sequences, num_eval, expected):
-    chosen = choose_hyperparameters(num_sequences, num_eval)
+    chosen = choose_settings(Workload(num_sequences, num_sequences, num_eval), batch_size=8)
     args = TrainArgs(**{name: getattr(chosen, name) for name in chosen.reasons})
     assert (args.num_train_epochs, args.learning_rate, args.eval_steps) == expected
     assert args.load_best_model_at_end == bool(args.early_stopping_patience) == bool(args.eval_steps)
 
 
 def test_epochs_follow_the_number_of_steps():
-    assert choose_hyperparameters(320, 0, batch_size=32).num_train_epochs == 6
+    assert choose_settings(Workload(320, 320), batch_size=32).num_train_epochs == 6
 
 
 @pytest.mark.parametrize(
@@ -95,7 +94,7 @@ def test_a_long_run_with_few_validation_rows_has_a_curve_but_selects_no_step():
 def test_online_methods_keep_their_rate_and_neither_stop_early_nor_select_a_step():
     for num_rows in ROWS:
         chosen = choose_settings(describe(num_rows, **METHODS["grpo"]))
-        assert (chosen.learning_rate, chosen.early_stopping_patience, chosen.save_steps) == (1e-5, None, None)
+        assert (chosen.learning_rate, chosen.early_stopping_patience) == (1e-5, None)
         assert not chosen.load_best_model_at_end
 
 

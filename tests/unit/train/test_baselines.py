@@ -152,7 +152,7 @@ def test_the_embedders_run_drops_what_was_for_the_language_model():
         "evaluate": {"tasks": ["loss", "decision"], "group_by": ["language"]},
         "output": {"artifact": "a", "quantize": "merged"},
     }
-    overrides = make_embedder_run(TrainJob.model_validate(fields), "y", 500, 50)["overrides"]
+    overrides = make_embedder_run(TrainJob.model_validate(fields), "y")["overrides"]
     job = TrainJob.model_validate(fields).changed({key: parse_value(value, key) for key, value in overrides.items()})
     assert (job.model, job.method.name, job.train.max_steps) == (ModelSpec(source="y"), "embed", None)
     assert (job.evaluate.group_by, job.output.artifact) == (("language",), "a-embedder")

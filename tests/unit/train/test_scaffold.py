@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 import yaml
 
@@ -13,7 +12,6 @@ from lmray.new.train import derive_name, scaffold_train_job
 from lmray.testing.jobs import write_jsonl
 from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
-from lmray.train.sample_settings import choose_max_length, choose_schedule
 
 
 @pytest.mark.parametrize(
@@ -38,35 +36,6 @@ def test_name_is_derived_from_the_source(source, name):
 @pytest.mark.parametrize(("num", "share"), [(1, None), (2, 0.2), (199, 0.2), (200, 0.1), (5000, 0.1), (100_000, 0.005)])
 def test_validation_fraction_shrinks_with_dataset_size(num, share):
     assert choose_eval_split(num) == share
-
-
-@pytest.mark.parametrize(
-    ("lengths", "positions", "expected"),
-    [
-        ([40, 50], 1024, 64),
-        ([64], None, 64),
-        ([100] * 995 + [140] * 5, 1024, 192),
-        ([100] * 999 + [9000], 8192, 128),
-        ([900], 512, 512),
-    ],
-)
-def test_max_length_covers_all_but_outliers(lengths, positions, expected):
-    assert choose_max_length(np.array(lengths), positions) == expected
-
-
-@pytest.mark.parametrize(
-    ("num_rows", "fitting", "on_gpu", "expected"),
-    [
-        (1, 500, False, (10, 2, 4)),
-        (80, 1, False, (6, 1, 8)),
-        (800, 7, True, (3, 4, 2)),
-        (25_000, None, True, (1, 1, 8)),
-        (240, 0, False, (3, 1, 8)),
-    ],
-)
-def test_small_datasets_get_more_epochs_at_a_constant_batch_size(num_rows, fitting, on_gpu, expected):
-    chosen = choose_schedule(num_rows, fitting, on_gpu=on_gpu)
-    assert tuple(chosen.values()) == expected and chosen["rows"] * chosen["accumulation"] == 8
 
 
 def test_the_file_has_only_what_is_the_users(tmp_path, tiny_model):

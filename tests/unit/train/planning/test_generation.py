@@ -16,12 +16,11 @@ from lmray.models.shape import read_shape
 from lmray.scheduling.resources.hardware import Machine
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
+from lmray.train.choices import choose_values
 from lmray.train.planning.duration import EFFICIENCY
 from lmray.train.planning.generation import count_generation_work, estimate_generation_seconds
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import preflight
-from lmray.train.planning.prepare import prepare_training
-from lmray.train.sample_settings import choose_data_settings
 
 MACHINE = Machine("small", 4, 0, 2**36, flops_per_s={"float32": 1e9})
 
@@ -82,9 +81,8 @@ def test_the_limit_of_a_new_job_is_not_warned_of_if_only_training_has_long_answe
     held_out = write_jsonl(tmp_path / "eval.jsonl", [{"prompt": "b", "completion": "no"}])
     validation = {"sources": [{"source": str(held_out)}], "split": None, "by": None}
     draft = job(data__train=[{"source": str(train)}], data__eval=validation)
-    prepared = prepare_training(draft)
-    limit = choose_data_settings(prepared.examples, prepared.model)["evaluate"]["max_new_tokens"]
-    assert not read_hints(make_plan(draft.changed({"evaluate.max_new_tokens": limit}), prepared).warnings)
+    chosen = choose_values(draft)
+    assert chosen.evaluate.max_new_tokens > 128 and not read_hints(make_plan(chosen).warnings)
 
 
 def test_the_time_includes_completions_which_one_worker_generates(job):
