@@ -65,7 +65,7 @@ FILES = {
     "run [1] {x}, #2: 50% & $name.jsonl": (jsonl, SHAREGPT, "conversations `dialog`"),
     "質問と答え.json": (array, {"instruction": PROMPT, "input": "", "output": COMPLETION}, "alpaca"),
     "FAQ.csv": (sheet, ODD, "prompt `Kunde: Frage?`, completion `Antwort, kurz`"),
-    "2024.tsv": (sheet, {"on": PROMPT, "1e5": COMPLETION}, "prompt `on`, completion `1e5`"),
+    "2024.tsv": (sheet, {"question": PROMPT, "1e5": COMPLETION}, "prompt `question`, completion `1e5`"),
     "reviews.csv": (sheet, {"text": PROMPT, "label": "0"}, "prompt `text`, completion `label`"),
     "better.parquet": (parquet, PREFERENCE, "preference"),
     "- notes.md": (text, TEXT, "text"),
