@@ -313,15 +313,21 @@ def _suggest_mappings(mapping: Mapping, guess: Guess, *, decides: bool) -> str:
     option = format_option(_decide_on(mapping, labels))
     hint = f"{'complete' if PLACEHOLDER in option else 'check'} and add `{option}`"
 
-    rivals = list(dict.fromkeys(guess.rivals))
-    if rivals and (other := _swap_answer(mapping, rivals[0])):
-        hint += f"; if `{rivals.pop(0)}` is the answer, add `{format_option(_decide_on(other, labels))}` instead"
-    if rivals:
-        hint += f"; the answer may also be in {', '.join(f'`{name}`' for name in rivals)}"
     if ratings := list(filter(is_rating, columns)):
         unrated = assign_roles([column for column in columns if column not in ratings])
-        if isinstance(unrated.mapping, Columns) and not unrated.doubt and format_option(unrated.mapping) not in hint:
-            hint += f"; if `{ratings[0].name}` only rates the answers, add `{format_option(unrated.mapping)}` instead"
+        if isinstance(unrated.mapping, Columns) and not unrated.doubt and unrated.mapping != mapping:
+            option = format_option(_decide_on(unrated.mapping, labels))
+            hint += f"; if `{ratings[0].name}` only rates the answers, add `{option}` instead"
+
+    rivals = list(dict.fromkeys(guess.rivals))
+    if rivals and (other := _swap_answer(mapping, rivals[0])):
+        rival = rivals.pop(0)
+        option = format_option(_decide_on(other, labels))
+        if option not in hint:
+            hint += f"; if `{rival}` is the answer, add `{option}` instead"
+    if rivals:
+        hint += f"; the answer may also be in {', '.join(f'`{name}`' for name in rivals)}"
+
     texts = [column for column in columns if column.kind == "text"]
     if any(column.has_word("positive negative neg") for column in columns if column.kind in ("text", "JSON")):
         return f"{hint}; to train an embedder, add `--embed` instead"

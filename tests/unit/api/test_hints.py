@@ -76,10 +76,13 @@ def test_new_job_names_the_frames_rows_and_takes_its_own_hints(tiny_model, caplo
     assert caught.value.where == "row 109 of the DataFrame (iloc 9): column `prompt`"
 
     skip = paste(str(caught.value), "overrides")["overrides"]
-    assert len(list_rows(lmray.new_job(frame, model=tiny_model, overrides=skip))) == 38
+    with pytest.raises(DataError, match="`correctness` may rate") as caught:
+        lmray.new_job(frame, model=tiny_model, overrides=skip)
+    every_row = paste(str(caught.value), "mapping")
+    assert len(list_rows(lmray.new_job(frame, model=tiny_model, overrides=skip, **every_row))) == 38
     assert "row 103 of the DataFrame" in caplog.text and "snapshots/" not in caplog.text
 
-    rated = paste(next(line for line in caplog.messages if "`correctness`" in line and "rate" in line), "overrides")
+    rated = paste(str(caught.value), "overrides")
     job = lmray.new_job(frame, model=tiny_model, overrides=skip + rated["overrides"])
     assert sorted(row["correctness"] for row in list_rows(job)) == [3] * 7 + [4] * 7
 
@@ -130,7 +133,7 @@ def test_the_command_takes_its_own_hints(tmp_path, tiny_model, is_pipeline):
         return shlex.split(re.findall(r"`('?data\.(?:bad_rows|train)[^`]+)`", message)[0])
 
     arguments += paste_override(str(CliRunner().invoke(app, arguments).exception))
-    arguments += paste_override(CliRunner().invoke(app, arguments, catch_exceptions=False).stderr)
+    arguments += paste_override(str(CliRunner().invoke(app, arguments).exception))
     result = CliRunner().invoke(app, arguments, catch_exceptions=False)
     assert "may rate" not in result.stderr
 
@@ -145,10 +148,11 @@ def test_the_command_takes_its_own_hints(tmp_path, tiny_model, is_pipeline):
 
 
 @pytest.mark.integration
-def test_a_ratings_filter_keeps_the_datas_own_split_and_filters_both_sides(tiny_model, caplog):
+def test_a_ratings_filter_keeps_the_datas_own_split_and_filters_both_sides(tiny_model):
     rows = [row | {"split": "train" if number < 30 else "validation"} for number, row in enumerate(ROWS)]
-    lmray.new_job(rows, model=tiny_model)
-    examples = read_examples(lmray.new_job(rows, model=tiny_model, **paste(caplog.text, "overrides")).data)
+    with pytest.raises(DataError) as caught:
+        lmray.new_job(rows, model=tiny_model)
+    examples = read_examples(lmray.new_job(rows, model=tiny_model, **paste(str(caught.value), "overrides")).data)
     assert [example.columns["correctness"] for example in examples.train] == [3, 4] * 6
     assert [example.columns["correctness"] for example in examples.eval] == [3, 4] * 2
 
