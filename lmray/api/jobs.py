@@ -121,6 +121,8 @@ def new_job(
         options += [flag for flag, is_set in (("--generate", generate), ("--embed", embed)) if is_set]
         return _generate_on_cluster(location, sources, held_out, options, overrides, tables)
 
+    from lmray.train.choices import choose_values
+
     reword = partial(_reword, tables=tables)
     with suspend_event_loop(), reword_errors(reword):
         scaffold = scaffold_training(
@@ -137,17 +139,16 @@ def new_job(
         )
         for line in scaffold.findings:
             log_line(reword(line))
-        return _with_chosen_values(_decode_generated(scaffold.text))
+
+        chosen = choose_values(_decode_generated(scaffold.text))
+        for line in chosen.choices.lines:
+            if line not in scaffold.findings:
+                log_line(reword(line))
+        return _write_chosen_values(chosen)
 
 
-def _with_chosen_values(job: TrainJob) -> TrainJob:
-    """`job` with the values of its plan, so that a program can read them and change them."""
-    from lmray.train.choices import choose_values
-
-    chosen = choose_values(job)
-    for line in chosen.choices.lines:
-        log_line(line)
-
+def _write_chosen_values(chosen: TrainJob) -> TrainJob:
+    """`chosen` with the values of its plan as written ones, so that a program can read them and change them."""
     tree = dump_written(chosen)
     if chosen.data.over_long == "error" and "data.over_long" in chosen.choices.keys:
         del tree["data"]["over_long"]  # a `max_length` that the program sets later is to drop rows
