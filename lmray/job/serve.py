@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, PrivateAttr, field_validator, model_validator
 
 from lmray.component_types import ENGINES, FILTERS
 from lmray.config import Component, Config, OmitFromRunKey, OneOrMore
@@ -104,7 +104,8 @@ class ServeJob(Job):
     """An endpoint is never preempted, since jobs give way to it."""
     model: ModelSpec | None = None
     """The base model of an endpoint that has one. Without `adapters`, `artifact:NAME` follows the stage
-    `production`, and a version that is an adapter runs unmerged."""
+    `production`, and a version that is an adapter runs unmerged. An embedder or a reranker for search keeps its
+    version, unless the job names a stage."""
     models: tuple[ServedModel, ...] = ()
     """Several base models behind one address, in place of `model` and `adapters`."""
     adapters: Annotated[tuple[ServedAdapter, ...], OneOrMore()] = ()
@@ -132,6 +133,13 @@ class ServeJob(Job):
     """Drift detection and scheduled evaluations."""
     fine_tuning: FineTuning | None = None
     """Offers OpenAI's files, fine-tuning and batch API. Empty: off."""
+    _bare_models: frozenset[str] = PrivateAttr(default=frozenset())
+    """The keys of `split` whose model was written as `artifact:NAME`, and got its stage and its `adapters` here."""
+
+    @property
+    def has_bare_artifact(self) -> bool:
+        """Whether this job has one base model, and has left the stage of that model's artifact to lmray."""
+        return "" in self._bare_models
 
     @property
     def evaluations(self) -> tuple[ScheduledEvaluation, ...]:
@@ -154,14 +162,21 @@ class ServeJob(Job):
         return replace(super().request_resources(), workers=fewest, max_workers=fewest, parts=parts)
 
     def _omit_open_fields(self, tree: dict[str, Any]) -> None:
-        """The sizes of `engine: vllm` that the job does not set are left to the GPU."""
-        for section, plain in zip((self, *self.models), (tree, *tree.get("models", ())), strict=False):
+        """The sizes of `engine: vllm` that the job does not set are left to the GPU. A stage that the job does not
+        name is left to the kind of its model."""
+        keys = ("", *(entry.name for entry in self.models))
+        for key, section, plain in zip(keys, (self, *self.models), (tree, *tree.get("models", ())), strict=False):
+            if key in self._bare_models and "source" in plain.get("model", ()):
+                plain["model"]["source"] = plain["model"]["source"].removesuffix(f"@{DEFAULT_STAGE}")
+                plain.pop("adapters", None)
             for name in list_open_fields(section.engine):
                 plain.get("engine", {}).pop(name, None)
 
     def _select(self, entry: ServedModel) -> SingleModelJob:
         sections = {field: value for field, value in entry if field != "name" and value is not None}
-        return cast(SingleModelJob, self.model_copy(update={**sections, "models": ()}))
+        job = self.model_copy(update={**sections, "models": ()})
+        job._bare_models = frozenset({""} if entry.name in self._bare_models else ())
+        return cast(SingleModelJob, job)
 
     @field_validator("engine")
     @classmethod
@@ -196,6 +211,9 @@ class ServeJob(Job):
 
     @model_validator(mode="after")
     def _follow_artifacts(self):
+        sections = {"": self, **{entry.name: entry for entry in self.models}}
+        self._bare_models |= {key for key, section in sections.items() if _has_bare_artifact(section)}
+
         if self.model is not None:
             _follow_artifact(self, self.model, self.engine, name=None)
 
@@ -234,6 +252,11 @@ def _to_endpoint_engine(engine: EngineConfig | None) -> EngineConfig | None:
     if not isinstance(engine, Auto) or not engine.model_fields_set <= BestAvailable.model_fields.keys():
         return engine
     return BestAvailable.model_validate({name: getattr(engine, name) for name in engine.model_fields_set})
+
+
+def _has_bare_artifact(section: ServeJob | ServedModel) -> bool:
+    source = "" if section.model is None else section.model.source
+    return source.startswith(ARTIFACT_PREFIX) and "@" not in source and "adapters" not in section.model_fields_set
 
 
 def _follow_artifact(

@@ -41,7 +41,7 @@ def scaffold_serve_job(names: Sequence[str], *, name: str, address: tuple[str, i
         groups = [group for group in groups if newest in group]
     served = [ref for group in groups for ref in group]
     saved = {ref: SavedModel.from_artifact(registry, artifacts[ref]) for ref in served}
-    entries = [_make_entry(group, saved, is_named=bool(names)) for group in groups]
+    entries = [_make_entry(group, saved, names) for group in groups]
     unused = [ref for ref in served if is_unused_stage(registry, ref)]
 
     summary = []
@@ -128,11 +128,14 @@ def _group_by_model(artifacts: Versions) -> list[Versions]:
     return list(groups.values())
 
 
-def _make_entry(group: Versions, saved: Mapping[ArtifactRef, SavedModel], *, is_named: bool) -> dict[str, Any]:
+def _make_entry(group: Versions, saved: Mapping[ArtifactRef, SavedModel], names: Sequence[str]) -> dict[str, Any]:
     """An entry of `models`. Adapters get the chat settings of the first that the user named, else of the newest."""
-    ref = next(iter(group)) if is_named else max(group, key=lambda ref: group[ref].created)
+    ref = next(iter(group)) if names else max(group, key=lambda ref: group[ref].created)
     if ref.at is not None and (len(group) == 1 or not saved[ref].is_adapter):
-        source = f"{ARTIFACT_PREFIX}{ref}".removesuffix(f"@{DEFAULT_STAGE}")
+        source = f"{ARTIFACT_PREFIX}{ref}"
+        is_for_search = saved[ref].pooling is not None and not saved[ref].has_head
+        if not (is_for_search and str(ref) in names):  # such a model follows only a stage that its job names
+            source = source.removesuffix(f"@{DEFAULT_STAGE}")
         return {"name": ref.name, "model": source}
     if not saved[ref].is_adapter:  # with `adapters`, the name stands for the newest version, and nothing is promoted
         return {"name": ref.name, "model": f"{ARTIFACT_PREFIX}{ref}", "adapters": []}

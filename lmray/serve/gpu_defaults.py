@@ -192,9 +192,17 @@ def apply_choice(job: SingleModelJob, choice: EngineChoice | None) -> SingleMode
     return job if choice is None else job.model_copy(update={"engine": choice.engine})
 
 
+def apply_length(job: SingleModelJob, length: int | None) -> SingleModelJob:
+    """`job` with a plan's `chosen_length` in its engine."""
+    if length is None:
+        return job
+    return job.model_copy(update={"engine": job.engine.model_copy(update={"max_length": length})})
+
+
 def resolve_engine(job: SingleModelJob, plan: ServePlan) -> SingleModelJob:
     """`job` with the engine that the replicas of `plan` run."""
-    job = apply_defaults(apply_choice(job, plan.engine_choice), plan.gpu_defaults)
+    job = apply_length(apply_choice(job, plan.engine_choice), plan.chosen_length)
+    job = apply_defaults(job, plan.gpu_defaults)
     return job.model_copy(update={"engine": size_cpu_loras(job.engine, plan)})
 
 

@@ -29,7 +29,7 @@ class LastServed:
     model: str
     """Its name in requests; `BASE:NAME` for an adapter that is not merged."""
     follows: str
-    """`NAME@STAGE`, or `NAME` for the newest version."""
+    """`NAME@STAGE`, `NAME` for the newest version, or the version of a model that follows nothing."""
     version: str
     """`NAME@VERSION`."""
 

@@ -125,6 +125,8 @@ class ServePlan:
     """The sampling parameters in the base model's `generation_config.json`."""
     engine_choice: EngineChoice | None = field(default=None, repr=False)
     """What `engine: auto` became; `resolve_job` puts it into the job."""
+    chosen_length: int | None = field(default=None, repr=False)
+    """The `max_length` of a named engine, if the version needs more than its default; `resolve_job` applies it too."""
     nodes: ReplicaNodes = field(default=UNKNOWN_NODES, repr=False)
     """A promoted version is planned for the same nodes."""
     is_resumed: bool = field(default=False, repr=False, compare=False)
@@ -162,6 +164,7 @@ class ServePlan:
         reset: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
         reset |= {"separate_reasoning": False, "allowed_image_hosts": (), "fine_tuning": None, "gpu_defaults": None}
         reset |= {"generation_config": "auto", "model_sampling": None, "engine_choice": None, "nodes": UNKNOWN_NODES}
+        reset |= {"chosen_length": None}
         reset["request_defaults"] = NO_OVERRIDES
         return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1, unavailable=())
 

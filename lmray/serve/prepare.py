@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, CapacityError, ConfigError, LmrayError
 from lmray.inference.engines._vllm.defaults import Gpu, GpuDefaults, choose_defaults, list_open_fields
-from lmray.inference.engines.base import EngineConfig
+from lmray.inference.engines.base import EngineConfig, get_context_length
 from lmray.inference.engines.best_available import BestAvailable
 from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
@@ -25,7 +25,7 @@ from lmray.models.chat import HEAD_FILE
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
-from lmray.models.saved import SavedBase
+from lmray.models.saved import SavedBase, SavedModel
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.engine_choice import Availability, EngineChoice, choose_engine, find_availability, get_preferred_engine
@@ -42,6 +42,7 @@ from lmray.serve.first_promotion import assume_first_versions
 from lmray.serve.gpu_defaults import (
     apply_choice,
     apply_defaults,
+    apply_length,
     count_loras,
     find_largest_gpu,
     find_lora_rank,
@@ -50,11 +51,17 @@ from lmray.serve.gpu_defaults import (
 )
 from lmray.serve.gpu_memory import fit_to_gpu
 from lmray.serve.keys import ApiKey
+from lmray.serve.last_served import read_last_served
 from lmray.serve.later_adapters import list_template_targets, sample_later_adapters
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan, get_artifact_ref
 from lmray.serve.replacement import changes_kind, check_keeps_head, check_unbound, get_fixed_length, list_binding_fields
-from lmray.serve.trained_length import compute_needed_length, find_length_warning, read_served_calls
+from lmray.serve.trained_length import (
+    choose_named_length,
+    compute_needed_length,
+    find_length_warning,
+    read_served_calls,
+)
 from lmray.serve.unmerged import FULL_MODEL_REASON, plan_unmerged, swap_adapter
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.artifacts.served import ServedAdapter
@@ -104,9 +111,9 @@ def prepare_models(
         if before is not None and before.pooling and not has_stage and _has_same_source(one, running_jobs[name]):
             pinned = {"source": before.source, "revision": before.revision}
         own_nodes = _describe_nodes(one, nodes, (installed or {}).get(name))
-        planner = _make_planner(one, name, settings, own_nodes)
         try:
             with locate_model_errors(job, name):
+                planner = _make_planner(_keep_search_version(one, before), name, settings, own_nodes)
                 plans[name] = planner.plan_resumed() if is_resumed else planner.plan_submitted(pinned)
         except Exception as error:  # a damaged model can raise anything
             if not is_resumed:
@@ -120,6 +127,35 @@ def prepare_models(
         check_evaluations(job)
     planned = keep_planned_models(job, plans)
     return _add_fine_tuning(planned, _add_bindings(planned, plans))
+
+
+def _keep_search_version(job: SingleModelJob, running: ServePlan | None) -> SingleModelJob:
+    """`job` with a fixed version, if it names an embedder or a reranker for search without a stage. The vectors of
+    another version would not match an index, so that is the version which the endpoint serves or has last served."""
+    followed = parse_stage(job)
+    if followed is None or not job.has_bare_artifact:
+        return job
+
+    registry = Artifacts(open_store(job.storage))
+    try:
+        served = [model.version for model in read_last_served(registry.store, job.name)]
+        if running is not None:
+            served.insert(0, running.source.removeprefix(ARTIFACT_PREFIX))
+        ref = next((ref for ref in served if ref.startswith(f"{followed.name}@")), None)
+        version = registry.find(ref or assume_first_versions(job).model.source.removeprefix(ARTIFACT_PREFIX))
+        saved = SavedModel.from_artifact(registry, version)
+    except ArtifactError:  # the plan reports it, and a resume tries other versions
+        return job
+    if saved.pooling is None or saved.has_head:
+        return job
+
+    model = job.model.model_copy(update={"source": f"{ARTIFACT_PREFIX}{version.ref}"})
+    return job.model_copy(update={"model": model, "adapters": ()})
+
+
+def keeps_version(job: SingleModelJob, plan: ServePlan) -> bool:
+    """Whether the model of `plan` is for search, and so does not follow the stage that lmray has given its `job`."""
+    return job.has_bare_artifact and plan.pooling is not None and not plan.stage and plan.unmerged is None
 
 
 def _describe_nodes(
@@ -251,7 +287,7 @@ def _add_fine_tuning(job: ServeJob, plans: Mapping[str, ServePlan]) -> dict[str,
 def _resolve_for_batches(job: SingleModelJob, plan: ServePlan) -> SingleModelJob:
     """`job` with the endpoint's context length and adapter limits, since a batch must take the same requests on the
     same kind of GPU. Its batch size stays, which also sizes the shards that a batch saves and resumes by."""
-    job = apply_choice(job, plan.engine_choice)
+    job = apply_length(apply_choice(job, plan.engine_choice), plan.chosen_length)
     job = job.model_copy(update={"model": job.model.model_copy(update={"rope_scaling": plan.rope_scaling})})
     if plan.gpu_defaults is None:
         return job
@@ -299,6 +335,8 @@ def _prepare_gateway(job: ServeJob, keys: tuple[ApiKey, ...], admin_keys: tuple[
 def _is_same_model(job: SingleModelJob, other: SingleModelJob) -> bool:
     sections = ("model", "adapters", "adapter_cache", "engine", "resources", "storage")
     if isinstance(job.engine, BestAvailable) and job.engine.model_fields_set != other.engine.model_fields_set:
+        return False
+    if get_fixed_length(job) != get_fixed_length(other) or job.has_bare_artifact != other.has_bare_artifact:
         return False
     if has_gpu_defaults(job) or has_gpu_defaults(other):
         if list_open_fields(job.engine) != list_open_fields(other.engine):
@@ -442,6 +480,10 @@ def _plan_engine(
         min_length = decider.max_length
     choice = _choose_engine(job, plan, model, later, targets, min_length=min_length)
     job = apply_choice(job, choice)
+    is_sized_by_gpu = bool(nodes.gpus) and job.engine.name == "vllm"
+    if choice is None and not is_sized_by_gpu:
+        plan = replace(plan, chosen_length=choose_named_length(job.engine, min_length, get_context_length(model)))
+        job = apply_length(job, plan.chosen_length)
     gpu_defaults = _choose_gpu_defaults(job, plan.model_name, model, store, nodes.gpus)
     job = apply_defaults(job, gpu_defaults)
     engine = job.engine

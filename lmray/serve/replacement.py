@@ -41,7 +41,7 @@ def changes_kind(registry: Artifacts, old: Artifact, old_task: str | None, new: 
 def get_fixed_length(job: SingleModelJob) -> int | None:
     """The `engine.max_length` of every version; None if the endpoint chooses one for each."""
     engine = job.engine
-    if isinstance(engine, BestAvailable) and "max_length" not in engine.model_fields_set:
+    if engine.loads_job_model and "max_length" not in engine.model_fields_set:
         return None
     return engine.max_length
 

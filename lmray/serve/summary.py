@@ -15,6 +15,7 @@ from lmray.serve.first_promotion import assume_first_versions
 from lmray.serve.gpu_defaults import describe_defaults, get_engine_name
 from lmray.serve.keys import count_keys, requires_key
 from lmray.serve.plan import ServePlan, check_out
+from lmray.serve.prepare import keeps_version
 from lmray.serve.trained_length import read_served_calls
 
 
@@ -24,7 +25,8 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
     patterns = [entry for entry in plan.served if entry.is_pattern]
     on_demand = [f"{entry.artifact} at {entry.stage or 'newest'}, loaded on demand" for entry in patterns]
     merged = [f"{name} (merged, {model.digest[:12]})" for name, model in plan.merged.items()]
-    source = "" if job.model.source == plan.model_name else f" from {job.model.source}"
+    origin = plan.source if keeps_version(job, plan) else job.model.source
+    source = "" if origin == plan.model_name else f" from {origin}"
     lines = [
         f"serve      {plan.model_name}, digest {plan.digest[:12]}{source}",
         f"adapters   {', '.join(named + merged + on_demand) or 'none'}",
@@ -56,7 +58,10 @@ def _describe_choices(job: SingleModelJob, plan: ServePlan) -> list[str]:
     lines = []
     if plan.unmerged is not None and plan.unmerged.name in plan.adapters and "adapters" not in job.model_fields_set:
         lines.append(f"chosen     adapters: {plan.unmerged.name}; a merge could round its training away")
-    is_sized_by_vllm = get_engine_name(job, plan) == "vllm"
+    if keeps_version(job, plan):
+        hint = f"`model: {job.model.source}` follows promotions"
+        lines.append(f"chosen     model: {plan.source}; it stays, since an index needs one version's vectors; {hint}")
+    is_sized_by_vllm = get_engine_name(job, plan) == "vllm" and plan.chosen_length is None
     if plan.fixed_length is None and plan.pooling is None and not is_sized_by_vllm:
         reason = "it holds the longest trained row with an answer, as far as the model's context allows"
         lines.append(f"chosen     engine.max_length: {plan.max_length}; {reason}")

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from lmray.errors import ArtifactError
+from lmray.inference.engines.base import EngineConfig
 from lmray.job.serve import SingleModelJob
 from lmray.models.call import ModelCall
 from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
@@ -39,6 +40,14 @@ def compute_needed_length(calls: Iterable[ModelCall]) -> int:
     """A context in which the longest row leaves room for the longest answer; 0 if no call records its lengths."""
     longest = max(((call.max_row_tokens or 0) + (call.max_answer_tokens or 0) for call in calls), default=0)
     return math.ceil(longest / LENGTH_STEP) * LENGTH_STEP
+
+
+def choose_named_length(engine: EngineConfig, needed: int, context: int | None) -> int | None:
+    """The `max_length` of an engine that the job names without one; None if its default holds `needed` tokens."""
+    if "max_length" in engine.model_fields_set or not engine.loads_job_model:
+        return None
+    length = min(needed, context or needed, getattr(engine, "cache_tokens", None) or needed)
+    return length if length > engine.max_length else None
 
 
 def find_length_warning(calls: Iterable[ModelCall], max_length: int) -> str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 
 import pytest
@@ -9,17 +10,23 @@ import pytest
 import lmray
 from lmray.components.tasks._judge.config import JudgeConfig
 from lmray.components.tasks._judge.engine import find_judge_model
-from lmray.config import dump
+from lmray.config import Document, dump, dump_written
 from lmray.data.chat.template import render
 from lmray.errors import DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.prepare import find_length_warning, prepare_evaluation
 from lmray.evaluate.recheck import get_evaluation_statuses
 from lmray.evaluate.versions import make_version_job
-from lmray.job import EvaluateJob, TrainJob
+from lmray.job import EvaluateJob, ServeJob, TrainJob, decode_job
 from lmray.job.stored import read_stored_job
 from lmray.models.call import ModelCall
 from lmray.models.loading.source import find_model
+from lmray.new.serve import scaffold_serve_job
+from lmray.serve.first_promotion import initialize_stages
+from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
+from lmray.serve.fleet.stages import StageFollower, record_last_served
+from lmray.serve.prepare import prepare_models
+from lmray.serve.summary import describe_model
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
@@ -27,8 +34,9 @@ from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from lmray.train.choices import complete_job
 from lmray.train.planning.prepare import prepare_training
 from tests.contracts.test_shortest_jobs import ROWS, THINKING_TEMPLATE, make_sums
-from tests.pooling_models import save_model
+from tests.pooling_models import add_head, save_model
 from tests.support.in_process import run_in_process
+from tests.unit.serve.deployments import FakeDeployments
 
 BASE = {"label": "base"}
 TUNED = {"label": "tuned", "adapter": "own"}
@@ -198,3 +206,80 @@ def test_a_version_that_was_trained_with_thinking_keeps_it(make_evaluation, regi
 
 def test_a_judge_does_not_think(thinker):
     assert not thinks(find_judge_model(JudgeConfig(model=str(thinker)), None).tokenizer)
+
+
+def start(job: ServeJob, **options) -> EndpointState:
+    initialize_stages(job)
+    plans = prepare_models(job, is_running=True, **options)
+    serving = EndpointState(job, plans, dict.fromkeys(plans, 1))
+    record_last_served(serving)
+    return serving
+
+
+@pytest.mark.parametrize(
+    ("engine", "length"),
+    [(None, 4096), ("native", 3072), ({"name": "native", "max_length": 2048}, 2048)],
+)
+def test_an_endpoint_holds_the_rows_of_its_version(register, long_model, engine, length):
+    register(ModelCall(max_row_tokens=2500, max_answer_tokens=100), long_model)
+    job = ServeJob(name="app", model="artifact:own", engine=engine)
+    (group,) = start(job).list_groups()
+
+    assert group.plan.max_length == group.job.engine.max_length == length
+    assert list(group.plan.adapters) == ["own"]
+    assert (f"chosen     engine.max_length: {length}" in str(describe_model(job, group.plan))) == (length != 2048)
+
+
+@pytest.fixture
+def promote_embedder(tmp_path):
+    seeds = iter(range(100))
+
+    def promote(*, has_head: bool = False) -> str:
+        seed = next(seeds)
+        folder = save_model(tmp_path / f"embedder-{seed}", "encoder", seed=seed)
+        artifacts = Artifacts(open_store())
+        version = artifacts.register("own", add_head(folder) if has_head else folder, base={}, kind="model")
+        artifacts.promote(version.ref, "production")
+        return f"artifact:{version.ref}"
+
+    return promote
+
+
+def poll(serving: EndpointState) -> list[str]:
+    """The versions that the endpoint's driver would roll out."""
+    planned = []
+
+    def plan(job, running, name, source):
+        planned.append(source)
+        return running
+
+    rollout = RollingUpdater(FakeDeployments(), serving, ended=lambda: False)
+    rollout.start()
+    StageFollower(rollout, threading.Event(), plan=plan).poll()
+    return planned
+
+
+@pytest.mark.parametrize(
+    ("source", "has_head", "follows"),
+    [("artifact:own", False, False), ("artifact:own@production", False, True), ("artifact:own", True, True)],
+)
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_a_search_model_changes_only_if_its_job_asks(promote_embedder, source, has_head, follows, is_listed):
+    first = promote_embedder(has_head=has_head)
+    written = ServeJob(
+        name="app", **({"models": [{"name": "own", "model": source}]} if is_listed else {"model": source})
+    )
+    job = decode_job(Document("sent", dump_written(decode_job(Document("stored", dump(written))))))
+    serving = start(job)
+    second = promote_embedder(has_head=has_head)
+    assert poll(serving) == ([second] if follows else [])
+
+    updated = start(job.changed({"engine.max_batch_size": 3}), previous=(job, serving.plans))
+    for state in (updated, start(job, is_resumed=True), start(job)):
+        assert state.list_groups()[0].plan.source == (second if follows else first)
+
+
+def test_a_generated_endpoint_keeps_a_stage_that_was_named_for_a_search_model(promote_embedder):
+    promote_embedder()
+    assert "@production" not in scaffold_serve_job(["own"], name="app").text
+    assert "own@production" in scaffold_serve_job(["own@production"], name="app").text

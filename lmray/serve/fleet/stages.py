@@ -18,7 +18,7 @@ from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, Rollin
 from lmray.serve.last_served import LastServed, write_last_served
 from lmray.serve.models.catalog import POLL_INTERVAL_S
 from lmray.serve.plan import ServePlan
-from lmray.serve.prepare import parse_stage, plan_promotion
+from lmray.serve.prepare import keeps_version, parse_stage, plan_promotion
 from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
 from lmray.store.artifacts.stages import STAGES
 from lmray.store.storage.store import open_store
@@ -189,12 +189,16 @@ def read_source(followed: ArtifactRef, location: str) -> str:
 
 
 def record_last_served(serving: EndpointState) -> None:
-    """Records the versions of the models that follow a stage, for a resumed endpoint."""
+    """Records the versions of the models that follow a stage, for a resumed endpoint. Also records those of embedders
+    and rerankers, which a job without a stage keeps."""
     groups = serving.list_groups()
     models = []
     for group in groups:
         if (followed := _get_followed(group)) is not None:
             models.append(LastServed(group.followed_name, str(followed), _to_ref(group.followed_source)))
+        elif group.plan.pooling is not None and group.plan.source.startswith(ARTIFACT_PREFIX):
+            version = _to_ref(group.plan.source)
+            models.append(LastServed(group.name, version, version))
     if models:
         plan = groups[0].base
         write_last_served(open_store(plan.store, retry=None), serving.job.name, models, kept=dict(plan.unavailable))
@@ -203,7 +207,7 @@ def record_last_served(serving: EndpointState) -> None:
 def _get_followed(group: ReplicaGroup) -> ArtifactRef | None:
     """What the model of `group` follows. A merged adapter without a stage follows its newest version."""
     if group.name == group.base.model_name:
-        return parse_stage(group.job)
+        return None if keeps_version(group.job, group.base) else parse_stage(group.job)
     [served] = [adapter for adapter in group.job.adapters if adapter.artifact == group.name]
     return ArtifactRef(served.artifact, served.stage)
 

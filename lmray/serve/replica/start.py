@@ -101,6 +101,8 @@ def start_engine(
 def _resolve_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:
     """The engine that `plan` chose, if the caller passes a job's own engine, such as `auto`."""
     if not isinstance(config, BestAvailable) or plan.engine_choice is None:
+        if plan.chosen_length is not None:
+            config = config.model_copy(update={"max_length": plan.chosen_length})
         return size_cpu_loras(config, plan)
     return plan.engine_choice.engine.model_copy(update=plan.gpu_defaults.values if plan.gpu_defaults else None)
 

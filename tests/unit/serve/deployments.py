@@ -89,13 +89,15 @@ def serving_of(job: ServeJob) -> EndpointState:
         merged = {served.artifact: merged_version(f"{served.artifact}@1") for served in one.adapters if served.merged}
         facts = {"source": one.model.source, "digest": f"weights of {one.model.source}", "merged": merged}
         facts |= {"draft": None, "stage": "", "gpu_defaults": None, "engine_choice": None, "unmerged": None}
-        facts |= {"is_resumed": False, "unavailable": ()}
+        facts |= {"is_resumed": False, "unavailable": (), "chosen_length": None, "pooling": None}
         plans[key] = SimpleNamespace(model_name=key or "base", endpoint=job.name, store=job.storage, **facts)
     return EndpointState(job, plans, dict.fromkeys(plans, 4))
 
 
 def merged_version(source: str) -> Any:
-    return SimpleNamespace(source=source, stage="", gpu_defaults=None, engine_choice=None, unmerged=None)
+    return SimpleNamespace(
+        source=source, stage="", gpu_defaults=None, engine_choice=None, unmerged=None, chosen_length=None, pooling=None
+    )
 
 
 def promote(job: ServeJob, running: Any, name: str, source: str) -> Any:

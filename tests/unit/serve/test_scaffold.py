@@ -234,7 +234,9 @@ def test_three_lines_are_the_job_that_the_last_release_generated(tiny_model, tmp
     assert yaml.safe_load(text) == {"kind": "serve", "name": "endpoint", "model": "artifact:faq"}
 
     job = ServeJob.model_validate(yaml.safe_load(text)).changed({"resources.gpus_per_worker": "auto"})
-    assert dump(job) == dump(ServeJob.model_validate(yaml.safe_load(GENERATED_BY_0_5)))
+    generated = ServeJob.model_validate(yaml.safe_load(GENERATED_BY_0_5))
+    assert (job.model, job.adapters) == (generated.model, generated.adapters)
+    assert dump(job.changed({"model": "artifact:faq@production"})) == dump(generated)
 
     job = job.resolve_gpus(Cluster(CPUS))
     plan = prepare_models(job, is_running=True, nodes=CPUS)[""]

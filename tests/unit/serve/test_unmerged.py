@@ -318,7 +318,7 @@ def test_fine_tuning_binds_only_its_base_models(embed, deciders, tiny_model):
 @pytest.mark.parametrize("max_length", [None, 32])
 def test_damaged_embedder_does_not_block_its_replacement(max_length, embed):
     first = embed(1, max_length=max_length)
-    endpoint = Endpoint("router")
+    endpoint = Endpoint("router", changes={"model": "artifact:router@production"})
     second = embed(2, max_length=max_length)
     damaged = first.files["modules.json"]["sha256"]
     assert damaged != second.files["modules.json"]["sha256"]
