@@ -239,7 +239,8 @@ def _infer_base_model(saved: dict[str, SavedModel], *, with_base: bool) -> dict[
         found = f"{chosen} and {other} have different base models"
         if adapters:
             raise ConfigError("TARGET", found, hint="leave out `base`, or evaluate them separately")
-        logger.warning(f"{found}; `base` is that of {chosen}, unless `--model MODEL` names another")
+        hint = f"say which is `base`: add `--model {bases[chosen].source}` or `--model {bases[other].source}`"
+        raise ConfigError("TARGET", found, hint=hint)
     return bases[chosen].to_model_section()
 
 

@@ -54,7 +54,8 @@ def draft_job(
     """`sources`: the locations of the request's files. Raises what `lmray check` raises."""
     requested = {name: value for name, value in record.request.requested.items() if value not in ("auto", "default")}
     warnings: list[str] = []
-    tree = _set_up_for_rows(_make_first_tree(record, sources, storage, warnings.append))
+    notes: list[str] = []
+    tree = _set_up_for_rows(_make_first_tree(record, sources, storage, warnings.append, notes.append))
     tree = _add_hyperparameters(tree, requested)
     given = _load(tree)
     job = choose_values(given)
@@ -74,7 +75,7 @@ def draft_job(
     if job.method.name == "pretrain":
         warnings.append("the rows are plain text, not prompts with completions: the model learns to continue it")
     chosen = [line for line in job.choices.lines if line.startswith("chosen")]
-    notes = [f"auto: {line.removeprefix('chosen').strip()}" for line in chosen]
+    notes += [f"auto: {line.removeprefix('chosen').strip()}" for line in chosen]
     if tree["model"] != record.template["model"]:
         notes += [f"auto: {reason}" for reason in describe_remedy(tree["model"])]
 
@@ -106,13 +107,17 @@ def _load(tree: Tree) -> TrainJob:
 
 
 def _make_first_tree(
-    record: FineTuningRecord, sources: Mapping[str, str], storage: str, warn: Callable[[str], None]
+    record: FineTuningRecord,
+    sources: Mapping[str, str],
+    storage: str,
+    warn: Callable[[str], None],
+    note: Callable[[str], None],
 ) -> Tree:
     """The template with the names, the files and the method's settings."""
     request = record.request
     requested = record.request.requested
     files = [sources[name] for name in ("training_file", "validation_file") if name in sources]
-    training, *validation = make_sources(files, request, warn)
+    training, *validation = make_sources(files, request, warn, note)
     data: Tree = {"train": [training]}
     if validation:
         data["eval"] = {"sources": validation}

@@ -43,10 +43,10 @@ SHEET_HINT = '`"lmray": {"sheet": "NAME"}`'
 
 
 def make_sources(
-    locations: Sequence[str], request: FineTuningRequest, warn: Callable[[str], None]
+    locations: Sequence[str], request: FineTuningRequest, warn: Callable[[str], None], note: Callable[[str], None]
 ) -> list[dict[str, Any]]:
     """The entries of `data` for the training file and a validation file. Rows may embed images but not name files.
-    `warn` is told of guessed columns. Raises DataError."""
+    `note` is told of guessed columns and marked rows. Raises DataError."""
     named = _map_columns(request.lmray.columns or DataColumns())
     reading = request.lmray.model_dump(include=READER_FIELDS)
     sources = list[GuessedSource]()
@@ -57,27 +57,33 @@ def make_sources(
         if mapping is None and sources and _is_like(sources[0], rows):
             mapping = sources[0].mapping
         if mapping is None:
-            mapping = _guess(rows, opened.notes, warn, has_completions=request.method.type != "reinforcement")
+            mapping = _guess(rows, opened.notes, warn, note, has_completions=request.method.type != "reinforcement")
         sources.append(GuessedSource(DataSource(source=location, mapping=mapping, **reading), mapping, rows))
 
-    sources = _divide_rows(sources, warn)
+    sources = _divide_rows(sources, warn, note)
     if request.method.type == "supervised":
         sources, labels = apply_labels(sources, decides=False)
         pass_on_warnings(labels.notes, warn)
         ratings = find_ratings(sources[0].mapping, sources[0].rows)
         if ratings and not labels.choices:
-            names = quote_labels([column.name for column in ratings])
-            warn(f"{names} may rate the answers, but every row is trained; remove the rows with bad answers")
+            found = f"{quote_labels([column.name for column in ratings])} may rate the answers"
+            if named is None:
+                keeps_all = _suggest_columns(sources[0].mapping, sources[0].rows)
+                hint = f"remove the rows with bad answers, and then that column; or, to train every row, {keeps_all}"
+                raise DataError(locations[0], f"{found}, so some rows may be bad examples", hint=hint)
+            warn(f"{found}, but every row is trained; remove the rows with bad answers")
     return [_make_entry(one.source, one.mapping, request, warn) for one in sources]
 
 
-def _divide_rows(sources: Sequence[GuessedSource], warn: Callable[[str], None]) -> list[GuessedSource]:
+def _divide_rows(
+    sources: Sequence[GuessedSource], warn: Callable[[str], None], note: Callable[[str], None]
+) -> list[GuessedSource]:
     """The training file without the rows that a column holds out. These are validated on, if there is no other file."""
     training, *validation = sources
     own = find_own_split([training.source])
     pass_on_warnings(own.notes, warn)
     if own.held_out:
-        warn(f"only the rows that the column {quote_labels(own.train[0].filter or ())} marks for training are trained")
+        note(f"only the rows that the column {quote_labels(own.train[0].filter or ())} marks for training are trained")
     if own.held_out and not validation:
         held_out = inspect_held_out(own.held_out[0], [training], is_named=False)
         if find_example(held_out.mapping, held_out.rows):
@@ -129,7 +135,12 @@ def _map_columns(columns: DataColumns) -> Mapping | None:
 
 
 def _guess(
-    rows: Sequence[DataRow], notes: Sequence[str], warn: Callable[[str], None], *, has_completions: bool
+    rows: Sequence[DataRow],
+    notes: Sequence[str],
+    warn: Callable[[str], None],
+    note: Callable[[str], None],
+    *,
+    has_completions: bool,
 ) -> Mapping:
     """The detected format, else the likeliest columns, as `lmray new train` reads a file."""
     guess = guess_table(rows, notes=notes)
@@ -151,7 +162,7 @@ def _guess(
         hint = "; ".join([*sheets, _suggest_columns(guess.mapping, rows)])
         raise DataError(rows[0].where, describe_doubt(guess), hint=hint)
     if mapping is not guess.mapping or not guess.is_detected:
-        warn(f"the format is a guess, {describe_columns(mapping, rows[0])}; if it is wrong, {COLUMNS_HINT}")
+        note(f"the format is a guess, {describe_columns(mapping, rows[0])}; if it is wrong, {COLUMNS_HINT}")
     if guess.warning and mapping is guess.mapping:
         warn(guess.warning)
     return mapping

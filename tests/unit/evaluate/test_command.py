@@ -200,7 +200,9 @@ def test_the_order_of_targets_chooses_no_base_model(adapter, tiny_model):
         Artifacts(open_store()).register(name, tiny_model, base={"source": name, "digest": name}, kind="model")
     assert build(command("one", str(adapter))).model.source == str(tiny_model)
     assert build(command("one", "two")).model == build(command("two", "one")).model
-    assert build(command("base", "one", "two")).model == build(command("base", "two", "one")).model
+    with pytest.raises(ConfigError, match="`--model one` or `--model two`"):
+        build(command("base", "two", "one"))
+    assert build(command("base", "one", "two", model="two")).model.source == "two"
 
     for name in ("three", "four"):
         Artifacts(open_store()).register(name, adapter, base={"source": name, "digest": name})

@@ -205,12 +205,21 @@ def test_suggested_columns_keep_the_system_message(endpoint):
     assert '"system": "system_prompt"' in check(endpoint, to_jsonl(rows)).error.message
 
 
-def test_labels_are_scored_and_guessed_columns_are_a_warning(endpoint):
+def test_labels_are_scored_and_guessed_columns_are_named(endpoint):
     rows = "".join(f"Paket {n};{('spät', 'weg')[n % 2]}\n" for n in range(12))
     options = {"encoding": "cp1252", "header_row": 2}
     validation = check(endpoint, f"Kunde;Intern\nAnliegen;Grund\n{rows}".encode("cp1252"), "t.csv", lmray=options)
     assert [task.name for task in get_job(validation).evaluate.tasks] == ["loss", "accuracy", "macro_f1"]
-    assert any("prompt `Anliegen`, completion `Grund`" in warning for warning in validation.warnings)
+    assert any("prompt `Anliegen`, completion `Grund`" in line for line in validation.lines)
+
+
+def test_rated_answers_fail_with_columns_that_train_every_row(endpoint):
+    rows = to_jsonl([row | {"rating": 1 + number % 5} for number, row in enumerate(chat_rows(20))])
+    message = check(endpoint, rows).error.message
+    assert message.startswith("train.jsonl") and "`rating` may rate" in message
+
+    validation = check(endpoint, rows, lmray=json.loads(message.partition('`"lmray": ')[2].partition("`")[0]))
+    assert validation.error is None and "every row is trained" in str(validation.warnings)
 
 
 @pytest.mark.slow
