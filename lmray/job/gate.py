@@ -14,6 +14,8 @@ GRAMMAR = (
 )
 PRODUCTION = "production."
 EVERY_GROUP = "in every group"
+DEFAULT_GATE = "auto"
+"""Stands for the comparisons that a pipeline chooses once the step has its scores."""
 
 _METRIC = r"[A-Za-z][\w.\-]*"
 _NUMBER = r"\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+"

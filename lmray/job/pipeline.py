@@ -17,16 +17,17 @@ from pydantic import (
 )
 from pydantic_core import CoreSchema, ErrorDetails, InitErrorDetails, PydanticCustomError, core_schema
 
-from lmray.config import Config, Document, HoldsPath, dump
+from lmray.config import Config, Document, HoldsPath, dump_written
 from lmray.config.base import ClassSelector, annotate_schema, dump_member
 from lmray.config.short_forms import expand_short_forms
 from lmray.errors import did_you_mean
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
 from lmray.job.federate import FederateJob
-from lmray.job.gate import GRAMMAR, Gate
+from lmray.job.gate import DEFAULT_GATE, GRAMMAR, Gate
 from lmray.job.generate import GenerateJob
 from lmray.job.graph import GraphProblem, check_graph
+from lmray.job.step_defaults import assume_choices, find_inheriting_steps, list_ungated_steps, make_inherited_data
 from lmray.job.sweep import SweepJob
 from lmray.job.synthesize import SynthesizeJob
 from lmray.job.train import TrainJob
@@ -112,7 +113,8 @@ class Step(Config):
 
     job: Annotated[Job, JobByKind()] | None = None
     """A job of any kind but `serve` and `pipeline`. Its strings may refer to outputs of earlier steps:
-    `${steps.train.artifact}`, `${steps.train.run}`, `${steps.generate.answers}`, `${steps.synthesize.data}`."""
+    `${steps.train.artifact}`, `${steps.train.run}`, `${steps.generate.answers}`, `${steps.synthesize.data}`. A
+    training, an evaluation or a synthesis without `data` takes that of the training that it follows, with its split."""
     promote: Promotion | None = None
     """A promotion runs after every gated step that does not depend on it."""
     export: Export | None = None
@@ -120,15 +122,29 @@ class Step(Config):
     gate: tuple[str, ...] = ()
     """Conditions on the job's metrics, or the pipeline fails: `eval.loss <= 1.2`, or against the production version,
     `eval.exact_match >= production.eval.exact_match`. With `in every group` at its end, a comparison fails if a source,
-    a label or a value of `evaluate.group_by` is significantly worse."""
+    a label or a value of `evaluate.group_by` is significantly worse. Default before a promotion: `auto`, by which the
+    task's score must beat the base model's, and be within 0.02 of production's. `[]`: none."""
     after: tuple[str, ...] = ()
     """Dependencies besides the steps that this one refers to."""
+
+    @property
+    def named_gates(self) -> list[Gate]:
+        """Its comparisons, without those that `auto` stands for."""
+        return [Gate.parse(text) for text in self.gate if text != DEFAULT_GATE]
+
+    def with_chosen_gate(self, gate: tuple[str, ...]) -> Step:
+        """A copy with `gate`, which does not count as written."""
+        step = self.model_copy(update={"gate": gate})
+        step.model_fields_set.discard("gate")
+        return step
 
     @field_validator("gate")
     @classmethod
     def _check_gates(cls, value: tuple[str, ...]):
         problems = []
         for index, text in enumerate(value):
+            if text == DEFAULT_GATE:
+                continue
             try:
                 Gate.parse(text)
             except ValueError as error:
@@ -177,9 +193,15 @@ class PipelineJob(Job):
         steps = (
             {name: step for name, step in steps.items() if isinstance(step, dict)} if isinstance(steps, dict) else {}
         )
+        inheriting = find_inheriting_steps(steps)
+        for name, training in inheriting.items():
+            assert isinstance(value, Mapping)
+            steps[name]["job"]["data"] = make_inherited_data(training)
+            value = {**value, "steps": {**value["steps"], name: steps[name]}}
+
         problems = [
             _to_details(GraphProblem(("steps", *one.place), one.found, one.allowed, one.hint))
-            for one in check_graph(steps)
+            for one in check_graph({name: assume_choices(step) for name, step in steps.items()})
         ]
         try:
             pipeline = handler(value)
@@ -189,6 +211,13 @@ class PipelineJob(Job):
             problems = [*map(_restore_details, error.errors(include_url=False)), *problems]
         if problems:
             raise ValidationError.from_exception_data(cls.__name__, problems)
+
+        for name in inheriting:
+            pipeline.steps[name].job.model_fields_set.discard("data")
+        ungated = list_ungated_steps(steps)
+        for name, step in pipeline.steps.items():
+            if "gate" not in step.model_fields_set:
+                pipeline.steps[name] = step.with_chosen_gate((DEFAULT_GATE,) if name in ungated else ())
         return pipeline
 
     @model_validator(mode="after")
@@ -237,9 +266,9 @@ def _rename_tree(job: Mapping[str, object], name: str) -> dict[str, object]:
 
 
 def _to_tree(value: object) -> object:
-    """`value` as a plain tree, including the parts built in Python."""
+    """`value` as a plain tree of what is written, including the parts built in Python."""
     if isinstance(value, Config):
-        return dump(value)
+        return dump_written(value)
     if isinstance(value, Mapping):
         return {key: _to_tree(inner) for key, inner in value.items()}
     return [_to_tree(inner) for inner in value] if isinstance(value, list | tuple) else value

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lmray.components.tasks.base import Task
 from lmray.components.tasks.judge import Judge
+from lmray.job.evaluate import EvaluateJob
 from lmray.job.train import TrainJob
 from lmray.store.metrics.names import get_metric
 
@@ -13,11 +14,12 @@ USUAL_METRICS = {"retrieval": "ndcg_at_10", "rouge": "rougeL"}
 """By task, the metric that people quote, where that is not the task's first."""
 
 
-def list_task_scores(job: TrainJob) -> dict[str, Task]:
+def list_task_scores(job: TrainJob | EvaluateJob) -> dict[str, Task]:
     """The main metric of each such task, such as `eval.accuracy`, with its task. The task of
     `train.metric_for_best_model` comes first, and then the job's order holds."""
     scores = dict[str, Task]()
-    for task in sorted(job.evaluate.tasks, key=lambda task: task != job.validation_task):
+    first = job.validation_task if isinstance(job, TrainJob) else None
+    for task in sorted(job.evaluate.tasks, key=lambda task: task != first):
         name = _name_main_metric(task)
         if task.needs in OWN_DATA_OUTPUTS and "*" not in name and get_metric(name).better:
             scores.setdefault(name, task)

@@ -214,8 +214,9 @@ class ChangeDetector:
             raise
 
 
-def keep_unchanged_steps(job: PipelineJob, stored: StoredJob | None) -> PipelineJob:
-    """Returns `job` with the values that lmray chose for the `stored` pipeline, in each step whose work is the same."""
+def keep_unchanged_steps(job: PipelineJob, stored: StoredJob | None, *, was_interrupted: bool = False) -> PipelineJob:
+    """Returns `job` with the values that lmray chose for the `stored` pipeline, in each step whose work is the same.
+    Only a pipeline that `was_interrupted` keeps its chosen gates, since any other attempt may make a new version."""
     kept = keep_chosen_values(job, stored)
     if stored is None or kept is job:
         return job
@@ -225,7 +226,8 @@ def keep_unchanged_steps(job: PipelineJob, stored: StoredJob | None) -> Pipeline
     for name, step in kept.steps.items():
         before = stored.values["steps"].get(name)
         if before is not None and not list_changes(before, step, ignore=ignore):
-            steps[name] = step
+            keeps_gate = was_interrupted or "gate" in steps[name].model_fields_set
+            steps[name] = step if keeps_gate else step.with_chosen_gate(steps[name].gate)
     return job.model_copy(update={"steps": steps})
 
 

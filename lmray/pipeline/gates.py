@@ -15,6 +15,7 @@ from typing import Any
 
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
+from lmray.component_types import TASKS
 from lmray.errors import CapacityError, ConfigError, LmrayError, OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation, list_evaluations
 from lmray.evaluate.versions import get_artifact_ref, make_version_job
@@ -22,6 +23,7 @@ from lmray.job import EvaluateJob, FederateJob, Job, PipelineJob, SweepJob, Synt
 from lmray.job.evaluate import UNSEEN_BY
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of
+from lmray.job.step_defaults import CHOSEN_TASKS, has_open_scores
 from lmray.pipeline.group_gates import GroupGates, check_group_gate
 from lmray.pipeline.record import GateResult
 from lmray.pipeline.rescoring import (
@@ -176,10 +178,10 @@ def _describe_unfair(metrics: Mapping[str, float], production: Artifact, seen_hi
     return f"cannot be compared: {found}, and {reason}; hint: {hint}"
 
 
-def suggest_unseen_rows(pipeline: PipelineJob, step: str) -> str:
-    """The hint for the gated `step`, if production has seen most of its rows. A new split has as few unseen rows, so
-    its first version can only be promoted without a comparison."""
-    others = [gate for gate in pipeline.steps[step].gate if Gate.parse(gate).production is None]
+def suggest_unseen_rows(pipeline: PipelineJob, step: str, gates: Sequence[str]) -> str:
+    """The hint for `step` and its `gates`, if production has seen most of its rows. A new split has as few unseen
+    rows, so its first version can only be promoted without a comparison."""
+    others = [gate for gate in gates if Gate.parse(gate).production is None]
     no_comparison = shlex.quote(f"steps.{step}.gate={json.dumps(others)}")
     once = f"promote once without the comparison by adding `{no_comparison}`, or validate on a file of new rows"
 
@@ -419,20 +421,27 @@ def record_evaluation(
         add_evaluation(job, last, version.ref, Scores(metrics, digests or {}), run=run)
 
 
+def _is_of_chosen_task(metric: str) -> bool:
+    """Whether a task that a plan may choose reports `metric`. The loss may also be a method's own."""
+    return any(TASKS.load(name)().reports(metric) for name in CHOSEN_TASKS if name != "loss")
+
+
 def check_gates(job: PipelineJob, tree: Mapping[str, Any], names: Sequence[str]) -> None:
     """Raises ConfigError if a gate of the steps `names` compares with a metric that the production version lacks, and
     that cannot be measured again, or if a gate on groups cannot be evaluated."""
     for name in names:
         step = job.steps[name]
-        for gate in map(Gate.parse, step.gate):
+        for gate in step.named_gates:
             if gate.in_every_group and step.job is not None:
                 check_group_gate(step.job, gate, name)
 
         artifact = artifact_of(tree, name)
         if step.job is None or artifact is None or isinstance(step.job, EvaluateJob):
             continue
-        for gate in map(Gate.parse, step.gate):
+        for gate in step.named_gates:
             if gate.production is None or can_score_again(step.job, gate.production):
+                continue
+            if has_open_scores(step.job) and _is_of_chosen_task(gate.production):
                 continue
             production = find_production_version(job.storage, artifact)
             if production is None:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from html import escape
 from typing import Any
 
 from lmray.common.units import human_seconds
 from lmray.config import dump
-from lmray.job import PipelineJob
+from lmray.job import PipelineJob, Step
+from lmray.job.gate import DEFAULT_GATE
 from lmray.job.graph import find_dependencies, kind_of, sort_into_levels
+from lmray.job.step_defaults import YIELD_GATE, get_data_step
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, WAITING, StepRecord
 
 WIDTH = 78
@@ -51,9 +53,25 @@ def format_graph(job: PipelineJob) -> list[str]:
             head = f"{number:>2}  {name:<{width}}  "
             text = _describe_step(job, name, tree) + (f", after {', '.join(parents[name])}" if parents[name] else "")
             lines += textwrap.wrap(text, WIDTH, initial_indent=head, subsequent_indent=" " * len(head))
-            for gate in job.steps[name].gate:
-                lines += textwrap.wrap(f"gate {gate}", WIDTH, initial_indent=" " * len(head), subsequent_indent=" " * 8)
+            indent = " " * len(head)
+            for text in _list_details(job.steps[name]):
+                lines += textwrap.wrap(text, WIDTH, initial_indent=indent, subsequent_indent=indent + "  ")
     return lines
+
+
+def _list_details(step: Step) -> Iterator[str]:
+    """The gates of `step`, and what is chosen for it."""
+    if step.job is None:
+        return
+    if data_step := get_data_step(step.job):
+        yield f"chosen data: that of `{data_step}`, with its split; the step names none"
+    for gate in step.gate:
+        if gate != DEFAULT_GATE:
+            yield f"gate {gate}"
+        elif step.job.kind == "synthesize":
+            yield f"chosen gate: {YIELD_GATE}; few kept rows show a teacher that failed"
+        else:
+            yield "chosen gate: the task's score; a promotion follows, and no gate is written"
 
 
 def _describe_step(job: PipelineJob, name: str, tree: Mapping[str, Any]) -> str:

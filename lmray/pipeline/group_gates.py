@@ -15,6 +15,7 @@ from lmray.evaluate.group_scores import GROUPS_FILE, GroupScores, RowScores, dec
 from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, TrainJob
 from lmray.job.gate import EVERY_GROUP, Gate
 from lmray.job.groups import has_groups, scores_rows
+from lmray.job.step_defaults import has_open_scores
 from lmray.pipeline.record import GateResult
 from lmray.pipeline.rescoring import can_score_again
 from lmray.programs import JobRunner
@@ -55,7 +56,7 @@ def check_group_gate(job: Job, gate: Gate, step: str) -> None:
     tasks = [task for task in scored.evaluate.tasks if task.reports(gate.metric)]
     is_by_row = any(map(scores_rows, tasks)) or (gate.metric == "eval.loss" and not tasks)
     is_metric_of_rows = is_by_row and not gate.metric.endswith("_stderr") and can_score_again(job, gate.metric)
-    if not is_metric_of_rows:
+    if not is_metric_of_rows and not has_open_scores(job):
         hint = f"gate on the score of a task such as `loss`, `accuracy` or `f1`, or {without}"
         raise refuse(f"the step does not score `{gate.metric}` row by row", hint)
 
@@ -63,7 +64,7 @@ def check_group_gate(job: Job, gate: Gate, step: str) -> None:
     if better and better != _get_better(gate):
         hint = f"write `{'>=' if better == 'max' else '<='}`"
         raise refuse(f"`{gate.metric}` is better when {'higher' if better == 'max' else 'lower'}", hint)
-    if not has_groups(scored):
+    if not has_groups(scored) and not has_open_scores(job):
         found = "the step has no groups: one source, no labels and no `evaluate.group_by`"
         raise refuse(found, "name a column of the data in its job, like `evaluate.group_by: [language]`")
 

@@ -23,9 +23,12 @@ from lmray.config import Config, dump
 from lmray.context import Result, RunContext
 from lmray.errors import ArtifactError, LmrayError
 from lmray.job import Job, PipelineJob
+from lmray.job.gate import DEFAULT_GATE
 from lmray.job.graph import find_dependencies, sort_into_levels
+from lmray.job.step_defaults import get_data_step
 from lmray.job.stored import StoredJob, read_stored_job, write_stored_job
 from lmray.pipeline.changes import ChangeDetector, StepIdentity, keep_unchanged_steps
+from lmray.pipeline.choices import inherit_data
 from lmray.pipeline.gates import check_gates
 from lmray.pipeline.graph import format_graph, render_graph
 from lmray.pipeline.outdated import describe_outdated
@@ -85,7 +88,7 @@ def pipeline(job: PipelineJob, ctx: RunContext, executor: StepExecutor) -> Resul
     step that has any. Raises ConfigError, before anything starts, for a gate that cannot be checked.
     """
     with suppress(ArtifactError):  # a corrupt file is replaced, and each step's record has its values too
-        job = keep_unchanged_steps(job, read_stored_job(ctx.folder))
+        job = keep_unchanged_steps(job, read_stored_job(ctx.folder), was_interrupted=_was_interrupted(ctx.folder))
     return _Pipeline(job, ctx, executor).run()
 
 
@@ -96,6 +99,8 @@ class _Pipeline:
         self._executor = executor
         self._tree = dump(job)["steps"]
         self._needs = find_dependencies(self._tree)
+        self._named = find_dependencies({name: step | {"gate": ()} for name, step in self._tree.items()})
+        """The dependencies that a step names itself, without the gated steps for which a promotion waits."""
         self._order = [name for level in sort_into_levels(self._tree) for name in level]
         self._earlier = read_steps(ctx.folder)
         was_interrupted = _was_interrupted(ctx.folder)
@@ -189,6 +194,10 @@ class _Pipeline:
         step = self._job.steps[name]
         config: Config | None = step_job(self._job, name) if step.job else step.promote or step.export
         assert config is not None
+        if isinstance(config, Job) and (data_step := get_data_step(config)):
+            training = self._resolve(data_step)[0].config
+            assert isinstance(training, Job)
+            config = inherit_data(config, training)
 
         # This comes first, because the key covers the content of those files.
         download = partial(download_named_folders, self._job, config)
@@ -198,7 +207,10 @@ class _Pipeline:
 
         config = resolve_references(config, {other: record.gives for other, record in self._records.items()})
         completed = {parent: self._records[parent] for parent in self._needs[name]}
-        identity = self._changes.identify(name, config, {parent: record.key for parent, record in completed.items()})
+
+        # A default gate that has checked nothing is no reason to promote again.
+        keys = {parent: one.key for parent, one in completed.items() if one.verdicts or parent in self._named[name]}
+        identity = self._changes.identify(name, config, keys)
         is_promoted = self._is_promoted(name)
         ready = ReadyStep(
             name, self._job, self._tree, identity.config, identity.key, identity.earlier, completed, is_promoted
@@ -207,12 +219,17 @@ class _Pipeline:
 
     def _is_promoted(self, name: str) -> bool:
         """Whether promotions wait for step `name`, and an earlier attempt made all of them after that step."""
-        began = self._earlier.get(name, StepRecord()).began
+        own = self._earlier.get(name, StepRecord())
+        is_unchecked = self._job.steps[name].gate == (DEFAULT_GATE,) and not own.verdicts
         made = []
         for other, step in self._job.steps.items():
             if step.promote is not None and name in self._needs[other]:
                 earlier = self._earlier.get(other, StepRecord())
                 is_same_stage = (earlier.job or {}).get("stage") == step.promote.stage
+
+                # A promotion need not have waited for a step that had no gate then.
+                named = [self._earlier.get(parent, StepRecord()) for parent in self._named[other]]
+                began = max((one.began for one in named), default=own.began) if is_unchecked else own.began
                 made.append(earlier.state == SUCCEEDED and earlier.began >= began and is_same_stage)
         return bool(made) and all(made)
 

@@ -19,11 +19,12 @@ from lmray.evaluate.metric_table import format_delta
 from lmray.evaluate.recheck import pin_versions
 from lmray.evaluate.versions import get_artifact_ref
 from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
-from lmray.job.gate import Gate
+from lmray.job.gate import DEFAULT_GATE, Gate
 from lmray.job.graph import artifact_of, find_references
 from lmray.launcher.removal.runs import check_export_archivable
 from lmray.models.exporting.card import write_head_card
 from lmray.models.exporting.export import export
+from lmray.pipeline.choices import choose_gates, promotes_to_production, with_run_values
 from lmray.pipeline.gates import (
     PRODUCTION_STAGE,
     evaluate_gates,
@@ -33,7 +34,7 @@ from lmray.pipeline.gates import (
     suggest_unseen_rows,
 )
 from lmray.pipeline.outdated import is_outdated, refuse_outdated
-from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord
+from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, GateResult, StepRecord
 from lmray.pipeline.rescoring import ScoringStoppedError, read_scores
 from lmray.pipeline.resolve import export_folder, extract_outputs
 from lmray.programs import JobRunner
@@ -94,7 +95,7 @@ def find_cached_record(step: ReadyStep) -> StepRecord | None:
     if earlier is None:
         return None
 
-    gates = [Gate.parse(gate) for gate in step.pipeline.steps[step.name].gate]
+    gates = [Gate.parse(gate) for gate in _list_gates(step, earlier)]
     texts = {gate.text for gate in gates}
     passed = tuple(verdict for verdict in earlier.verdicts if verdict.passed and verdict.gate in texts)
     kept = replace(earlier, verdicts=passed)
@@ -103,6 +104,22 @@ def find_cached_record(step: ReadyStep) -> StepRecord | None:
             _record_gates(step, kept)
         return kept
     return None if any(gate.production for gate in gates) else _with_verdicts(step, earlier)
+
+
+def _list_gates(step: ReadyStep, record: StepRecord) -> list[str]:
+    """The comparisons of `step`, whose job has ended with `record`. A promoted version gets no new default gate."""
+    own = step.pipeline.steps[step.name]
+    gates = [gate.text for gate in own.named_gates]
+    if DEFAULT_GATE not in own.gate:
+        return gates
+
+    assert isinstance(step.config, Job)
+    if step.is_promoted and step.done is not None:
+        chosen = [verdict.gate for verdict in step.done.verdicts if verdict.passed]
+    else:
+        replaces = promotes_to_production(step.pipeline, step.tree, step.name)
+        chosen = choose_gates(with_run_values(step.config), record.metrics, replaces_production=replaces)
+    return list(dict.fromkeys([*gates, *chosen]))
 
 
 def _are_current(step: ReadyStep, name: str, record: StepRecord) -> bool:
@@ -237,24 +254,40 @@ def _get_base(result: Result) -> dict[str, float]:
 
 
 def _with_verdicts(step: ReadyStep, record: StepRecord, run: JobRunner | None = None) -> StepRecord:
-    gates = step.pipeline.steps[step.name].gate
+    gates = _list_gates(step, record)
     if not gates:
+        if step.pipeline.steps[step.name].gate:
+            logger.warning(f"{step.name}: has no score to gate on, so nothing checks its version")
         return record
 
     assert isinstance(step.config, Job)
-    job = _pin_candidate(step.config, record.version)
+    job = _pin_candidate(with_run_values(step.config), record.version)
     artifact = artifact_of(step.tree, step.name)
     version = record.gives.get("artifact")
-    hint = suggest_unseen_rows(step.pipeline, step.name)
+    hint = suggest_unseen_rows(step.pipeline, step.name, gates)
 
     # Without its digest, a score of other rules is measured again before it is compared with production.
     digests = {name: one for name, one in record.digests.items() if not is_outdated(job, record.metrics, name)}
     verdicts = evaluate_gates(
         gates, record.metrics, job, artifact, digests=digests, version=version, run=run, seen_hint=hint
     )
+    verdicts = [_explain_missing_score(step, verdict, record) for verdict in verdicts]
     checked = replace(record, verdicts=tuple(refuse_outdated(one, job, record.metrics, step.name) for one in verdicts))
     _record_gates(step, checked)
     return checked
+
+
+def _explain_missing_score(step: ReadyStep, verdict: GateResult, record: StepRecord) -> GateResult:
+    """A gate may name the score of a task that the step's plan has not chosen."""
+    metric = Gate.parse(verdict.gate).metric
+    args = getattr(step.config, "evaluate", None)
+    if verdict.passed or metric in record.metrics or args is None or "tasks" in args.model_fields_set:
+        return verdict
+
+    scores = ", ".join(name for name in record.metrics if name.startswith("eval.")) or "no scores"
+    hint = f"gate on one of them, or name the task in `steps.{step.name}.job.evaluate.tasks`, which trains nothing"
+    problem = f"has no `{metric}`: the tasks that its plan chose gave {scores}; hint: {hint}"
+    return replace(verdict, version=f"step `{step.name}`", problem=problem)
 
 
 def _record_gates(step: ReadyStep, checked: StepRecord) -> None:

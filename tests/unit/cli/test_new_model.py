@@ -339,10 +339,10 @@ def test_the_console_keeps_the_base_of_its_last_job(start_console, publish, h100
     assert start_console("engine.name=native", "name=second").model.source == LARGE
 
 
-def test_a_pipeline_evaluates_with_the_chat_settings_that_it_keeps(cli, publish):
+def test_a_pipeline_keeps_the_chat_settings_of_its_artifact(cli, publish):
     Path("doc.md").write_text("The red chair is in the hall.")
     publish(LARGE)
     register(LARGE, chat_template_kwargs={"enable_thinking": False})
     steps = yaml.safe_load(cli("new", "train", "faq.jsonl", "--documents", "doc.md", "--teacher", SMALL).out)["steps"]
     expected = {"source": LARGE, "chat_template_kwargs": {"enable_thinking": False}}
-    assert steps["evaluate"]["job"]["model"] == steps["train"]["job"]["model"] == expected
+    assert steps["train"]["job"]["model"] == expected

@@ -11,6 +11,7 @@ from lmray.data.provenance import make_provenance
 from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.spec import DataSpec
 from lmray.job import load
+from lmray.job.step_defaults import get_data_step
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
@@ -53,14 +54,14 @@ def test_with_labeled_rows_every_step_holds_out_the_same_ones_and_a_gate_guards_
     job = new("faq.jsonl", "--documents", DOCUMENTS, "--unlabeled", "tickets.csv")
     assert job.request_resources().is_preemptible
     steps = job.steps
-    assert list(steps) == ["teacher", "questions", "labels", "train", "evaluate", "promote"]
+    assert list(steps) == ["teacher", "questions", "labels", "train", "promote"]
     train = steps["train"].job
     assert [one.source for one in train.data.train] == ["faq.jsonl", "${steps.questions.data}", "${steps.labels.data}"]
-    for name in ("teacher", "questions", "labels", "evaluate"):
+    for name in ("teacher", "questions"):
         assert (steps[name].job.data.train, steps[name].job.data.eval) == (train.data.train[:1], train.data.eval), name
-    assert train.data.eval.by_content
+    assert get_data_step(steps["labels"].job) == "teacher"
     assert steps["labels"].job.recipe.unlabeled[0].mapping.prompt == "text"
-    assert "eval.loss < base.loss" in steps["evaluate"].gate and steps["promote"].promote.stage == "production"
+    assert steps["train"].gate == ("auto",) and steps["promote"].promote.stage == "production"
 
 
 @pytest.mark.parametrize(
@@ -82,23 +83,28 @@ def test_the_validation_set_is_sized_by_the_real_rows(new):
     assert choose_values(new("new.jsonl", "faq.jsonl")).data.eval.split == 0.2
 
 
-def test_the_pipeline_labels_trains_and_promotes(new, tmp_path):
+def test_the_pipeline_labels_trains_and_promotes_only_a_model_that_answers_rightly(new, tmp_path):
     changes = {"steps.teacher.job.train.learning_rate": 0.02, "steps.train.job.train.max_steps": 3}
     write_jsonl(Path("faq.jsonl"), [{"prompt": f"{index}?", "completion": "y"} for index in range(10)])
     job = new("faq.jsonl", "--unlabeled", "tickets.csv").changed(changes | {"steps.teacher.job.train.max_steps": 30})
-    result = pipeline(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"), StepExecutor(run_in_process))
+    context = LocalContext(run_folder(job), scratch=tmp_path / "scratch")
+    result = pipeline(job, context, StepExecutor(run_in_process))
+    scores = result.details["steps"]["train"]["metrics"]
+    assert scores["eval.loss"] < scores["base.loss"] and scores["eval.exact_match"] == 0
+    assert result.status == "failed" and not Artifacts(open_store()).stages("faq")
+
+    job = job.changed({"steps.train.job.train.learning_rate": 0.02, "steps.train.job.train.max_steps": 30})
+    result = pipeline(job, context, StepExecutor(run_in_process))
     assert result.status == "succeeded", result.details.get("failed")
     assert Artifacts(open_store()).find("faq@production").ref == result.artifact
-    evaluation = result.details["steps"]["evaluate"]
-    assert evaluation["gate"][0]["bound"] == evaluation["metrics"]["base.loss"] > evaluation["metrics"]["eval.loss"]
 
 
 @pytest.mark.integration
 def test_a_pipeline_that_trains_all_weights_evaluates_and_promotes_a_model(new, tmp_path):
     write_jsonl(Path("faq.jsonl"), [{"prompt": f"{index}?", "completion": "y"} for index in range(10)])
     changes = {"steps.teacher.job.train.learning_rate": 0.02, "steps.teacher.job.train.max_steps": 30}
-    changes["steps.train.job.train.learning_rate"] = 1e-3  # three steps must gain more than bfloat16 rounds away
-    job = new("faq.jsonl", "--unlabeled", "tickets.csv", "adapter=full", "train.max_steps=3").changed(changes)
+    changes["steps.train.job.train.learning_rate"] = 1e-2
+    job = new("faq.jsonl", "--unlabeled", "tickets.csv", "adapter=full", "train.max_steps=30").changed(changes)
     result = pipeline(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"), StepExecutor(run_in_process))
     assert result.status == "succeeded", result.details.get("failed")
     assert Artifacts(open_store()).find("faq@production").kind == "model"
@@ -114,7 +120,7 @@ def test_unusable_input_exits_2_without_output(cli, tiny_model, base_model):
         ("--documents", DOCUMENTS, "--teacher", base_model): "no chat template",
         ("--documents", DOCUMENTS, "--name", "a/b"): "name",
         ("--unlabeled", f"{DOCUMENTS}/a.md"): "a single prompt",
-        ("--unlabeled", "numbers.jsonl"): "no text",
+        ("--unlabeled", "numbers.jsonl"): "--mapping",
         (f"{DOCUMENTS}/a.md", "--unlabeled", "tickets.csv"): "is plain text",
         ("photos.jsonl", "--unlabeled", "tickets.csv"): "has images",
     }

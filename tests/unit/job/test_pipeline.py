@@ -150,7 +150,8 @@ def test_a_gate_on_production_needs_an_artifact(written):
 
 def test_gates_of_a_job_with_the_default_method_are_checked(written):
     assert load(written("  train: {job: jobs/train.yaml, gate: [eval.loss < 1]}"))
-    found = problems(written("  train: {job: jobs/train.yaml, gate: [eval.accuracy >= 0.9]}"))
+    step = "  train: {job: jobs/train.yaml, changes: {evaluate.tasks: []}, gate: [eval.accuracy >= 0.9]}"
+    found = problems(written(step))
     assert "does not report `eval.accuracy`" in found["steps.train.gate.0"]
 
 
