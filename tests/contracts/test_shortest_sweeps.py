@@ -20,6 +20,8 @@ from lmray.testing.tiny import CHATML, tiny_model_folder, tiny_tokenizer
 from lmray.train.choices import choose_values, complete_job
 from tests.pooling_models import make_decisions, save_model
 
+pytestmark = pytest.mark.integration
+
 
 def make_sums(count):
     return [{"prompt": f"{number} + 1?", "completion": str(number + 1)} for number in range(count)]
