@@ -37,6 +37,7 @@ def write(tiny_model, tiny_data, tmp_path):
         tree = dump(tiny_job(tiny_model, tiny_data, "", resources__cpus_per_worker=1, **job)) | {"storage": None}
         sweep = {"kind": "sweep", "name": "search", "job": tree, "objectives": {"eval.loss": "min"}}
         sweep |= {"space": {"train.learning_rate": {"choice": [0.01, 0.001]}}, "storage": str(tmp_path / "store")}
+        sweep["max_concurrent_trials"] = 2
         (tmp_path / "sweep.yaml").write_text(yaml.safe_dump(sweep | fields, sort_keys=False), encoding="utf-8")
         return str(tmp_path / "sweep.yaml")
 
