@@ -8,7 +8,7 @@ from lmray.data.spec import EvalData
 from lmray.data.split import select_validation
 from lmray.evaluate import evaluator
 from lmray.evaluate.command import EvaluateCommand, make_job
-from lmray.job.choices import choose_scored_rows
+from lmray.evaluate.row_choice import choose_scored_rows
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
