@@ -136,3 +136,21 @@ def test_later_steps_read_the_rows_that_the_training_chose_also_after_new_rows(m
         first, second = (load(f"{run_folder(job)}.{name}/job.yaml") for name in ("train", "more"))
         assert list(read_examples(first.data).eval) == list(read_examples(second.data).eval)
     assert pipeline(job, context, StepExecutor(run_in_process)).status == "already-done"
+
+
+@pytest.mark.integration
+def test_next_version_of_a_short_training_is_compared_with_production(make, tiny_model, tmp_path):
+    short = {"kind": "train", "model": str(tiny_model), "data": str(tmp_path / "faq.jsonl"), "output": "colours"}
+    job = make({"train": {"job": short | {"train": {"learning_rate": 0.02, "max_steps": 30}}}, "promote": PROMOTE})
+    context = LocalContext(run_folder(job), scratch=tmp_path / "scratch")
+
+    versions = []
+    for count in (10, 30):
+        write_jsonl(tmp_path / "faq.jsonl", [{"prompt": f"{n}?", "completion": "y"} for n in range(count)])
+        result = pipeline(job, context, StepExecutor(run_in_process))
+        assert result.status == "succeeded", result.details.get("failed")
+        versions.append(result.artifact)
+
+    comparison = result.details["steps"]["train"]["gate"][-1]
+    assert "production.eval.exact_match" in comparison["gate"] and comparison["version"] == versions[0] != versions[1]
+    assert pipeline(job, context, StepExecutor(run_in_process)).status == "already-done"
