@@ -176,7 +176,7 @@ def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardReco
     metrics["run.seconds"] = round(seconds, 3)
 
     status = "succeeded"
-    if metrics["generate.errors"] and getattr(job, "requests", None) is None:
+    if metrics["generate.errors"]:  # the rows that a synthesis filters out are no errors
         status = "failed"
         details["failed"] = [_describe_failed_rows(job, metrics)]
     result = Result(status, str(folder), metrics=metrics, seconds=seconds, details=details)

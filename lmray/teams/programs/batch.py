@@ -91,7 +91,9 @@ def _generate(attempt: BatchAttempt, file: FileRecord, *, num_requests: int) -> 
 
     # The job's own message may name the server's paths and hosts.
     message = f"batch inference failed; an administrator finds the cause with `lmray jobs logs {record.submission_id}`"
-    error = BatchError(code="server_error", message=message) if result["status"] == "failed" else None
+    has_responses = "answers" in result.get("details", {})  # a failed request goes to the error file, as at OpenAI
+    has_failed = result["status"] == "failed" and not has_responses
+    error = BatchError(code="server_error", message=message) if has_failed else None
     attempt.update(lambda one: one.advance("finalizing", error=error) if one.may_generate else one)
 
 

@@ -66,7 +66,8 @@ def test_each_request_has_its_own_settings_and_errors(batch, run):
     bodies = [chat("a", max_tokens=2, n=2, unheard_of=1), chat("a", response_format=schema, max_tokens=30)]
     bodies += [chat("a", temperature=9), chat("長" * 200), chat(image), chat("a", model="other"), chat("a secret")]
     job = batch(bodies, requests={"filters": [{"name": "regex", "pattern": "secret", "on": "prompts"}]})
-    assert run(job).metrics["generate.errors"] == 5
+    result = run(job)
+    assert result.status == "failed" and result.metrics["generate.errors"] == 5
     several, structured, *failed = rows_of(job)
     assert several["usage"]["completion_tokens"] == 4 and several["response"]["ignored_fields"] == "unheard_of"
     assert json.loads(structured["response"]["body"]["choices"][0]["message"]["content"]) == "大阪"
