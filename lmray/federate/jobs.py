@@ -130,12 +130,17 @@ def make_eval_job(job: FederateJob, site: Site) -> EvaluateJob:
     """The job with which `site` computes the held-out loss."""
     trained = make_site_job(job, site)
     data = trained.data if has_per_site_eval(job) else job.job.data
+
+    # All sites and rounds are scored alike, so the evaluation gets nothing to choose from a site's own rows.
+    model = job.job.model
+    args = job.job.evaluate
+    fixed = {"tasks": (TASKS.load("loss")(),), "group_by": (), "max_new_tokens": args.max_new_tokens}
     return EvaluateJob(
         name=site.name,
         storage=get_storage(job),
-        model=job.job.model,
+        model=model.model_copy(update={"chat_template_kwargs": model.chat_template_kwargs}),
         data=spell_out(data),
         targets=(Target(label="base"),),
-        evaluate=job.job.evaluate.model_copy(update={"tasks": (TASKS.load("loss")(),), "group_by": ()}),
+        evaluate=args.model_copy(update=fixed),
         resources=trained.resources.model_copy(update={"workers": ONE_WORKER}),
     )
