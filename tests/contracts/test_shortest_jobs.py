@@ -313,7 +313,7 @@ def test_a_sweep_stops_where_its_trials_need_different_choices(make_job, tiny_mo
     (thinker / "chat_template.jinja").write_text(THINKING_TEMPLATE)
     job = make_job(ROWS["30 sums"])
     with pytest.raises(ConfigError, match="enable_thinking") as caught:
-        choose_values(SweepJob(name="bases", job=job, space={"model": [str(tiny_model), str(thinker)]}))
+        choose_values(SweepJob(name="bases", job=job, space={"model.source": [str(tiny_model), str(thinker)]}))
     section = parse_value(caught.value.hint.split("`")[3], "the hint")
     assert section == choose_section(choose_values(job), str(thinker))
     choose_values(SweepJob(name="bases", job=job, space={"model": [str(tiny_model), section]}))
