@@ -1,11 +1,9 @@
-"""Writing job files: a commented template filled with values that `reader` reads back unchanged."""
+"""Writing job files: values that `reader` reads back unchanged."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from string import Template
 
 import yaml
 
@@ -25,6 +23,10 @@ class Scaffold:
 
 class _Dumper(yaml.SafeDumper):
     """Quotes every string that would be read as another type, and keeps each on one line."""
+
+    def ignore_aliases(self, data: object) -> bool:
+        """A list that occurs twice is written twice, and not as an anchor."""
+        return True
 
 
 def _represent_str(dumper: _Dumper, value: str) -> yaml.Node:
@@ -47,11 +49,6 @@ def to_inline_yaml(value: object) -> str:
     return listed.rstrip()[1:-1]
 
 
-def fill_template(template: str, **values: object) -> str:
-    """`template` with each `$name` replaced by its value as inline YAML."""
-    return Template(template).substitute({name: to_inline_yaml(value) for name, value in values.items()})
-
-
 def expand_overrides(cls: type[Config], overrides: Sequence[str]) -> list[str]:
     """`overrides` of a `cls`, with `model=NAME` as `model.source=NAME`, and so on for each short form of a section.
     Raises ConfigError for a malformed override."""
@@ -68,46 +65,3 @@ def expand_overrides(cls: type[Config], overrides: Sequence[str]) -> list[str]:
         else:
             expanded.append(f"{key}={to_inline_yaml(value)}")
     return expanded
-
-
-def apply_overrides(text: str, overrides: Sequence[str]) -> str:
-    """The generated job file `text` with each `a.b=value` applied. What stays the same keeps its comments. Raises
-    ConfigError for a malformed override."""
-    if not overrides:
-        return text
-    before = parse_value(text, "the draft")
-    after = with_overrides(Document("the draft", before), overrides).tree
-    lines = text.removesuffix("\n").split("\n")  # a file name may hold other line separators
-    return "".join(f"{line}\n" for line in _rewrite_section(lines, before, after, indent=""))
-
-
-def _rewrite_section(
-    lines: Sequence[str], before: Mapping[str, object], after: Mapping[str, object], indent: str
-) -> Iterator[str]:
-    """Yields the lines of a section, which has its keys at `indent`, with the values `after` instead of `before`."""
-    blocks: dict[str, list[str]] = {}
-    for line in lines:
-        if match := re.match(rf"{indent}(\w+):", line):
-            blocks[match[1]] = [line]
-        elif blocks:
-            blocks[next(reversed(blocks))].append(line)
-        else:
-            yield line
-
-    for key in dict.fromkeys([*blocks, *after]):
-        if key not in after:
-            continue
-        old = before.get(key)
-        new = after[key]
-        block = blocks.get(key, [])
-        is_nested = bool(block) and block[0].partition("#")[0].strip() == f"{key}:"
-        if block and new == old:
-            yield from block
-        elif is_nested and isinstance(old, dict) and isinstance(new, dict) and new:
-            yield block[0]
-            yield from _rewrite_section(block[1:], old, new, f"{indent}  ")
-        elif is_nested and isinstance(new, list) and new:
-            yield block[0]
-            yield from (f"{indent}  - {to_inline_yaml(item)}" for item in new)
-        else:
-            yield f"{indent}{to_inline_yaml(key)}: {to_inline_yaml(new)}"

@@ -14,7 +14,7 @@ from lmray.data.base import ChatMapping, DataRow, Example, Mapping
 from lmray.data.cells import list_names
 from lmray.data.column_kinds import GUESS_ROWS, Column, list_columns
 from lmray.data.column_names import COMPLETION_WORDS, find_by_name
-from lmray.data.column_roles import PLACEHOLDER, Guess, assign_roles, find_prompt, has_unread_input
+from lmray.data.column_roles import PLACEHOLDER, Guess, assign_roles, has_unread_input
 from lmray.data.detect import HEAD_ROWS, TOKEN_IDS_COLUMN, detect, find_format
 from lmray.data.fields import has_field
 from lmray.data.images.columns import find_named_columns, guess_image_column, is_image_like, list_references
@@ -30,7 +30,7 @@ from lmray.data.roles.answers import may_correct
 from lmray.data.roles.inputs import is_material
 from lmray.data.roles.marks import is_rating, marks_split, may_be_split
 from lmray.data.row_filter import FilteredRows, RowFilter
-from lmray.data.spec import DataSource, PromptSource
+from lmray.data.spec import DataSource
 from lmray.errors import DataError
 
 BATCH_COLUMNS = ("body", "params", "request", "modelInput", "response", "result")
@@ -351,25 +351,7 @@ def _decide_on(mapping: Mapping, labels: Collection[str]) -> Mapping:
     """`mapping` as a decision, if its completion is one of the columns `labels`. The plan adds the choices."""
     if not isinstance(mapping, Columns) or mapping.completion not in labels or mapping.system or mapping.choices:
         return mapping
-    return Decision(input=mapping.prompt, label=mapping.completion)
-
-
-def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> PromptSource:
-    """A source of unlabeled prompts: read by the first of the `known` mappings that fits, else by its detected format,
-    else from its likeliest column. Raises DataError if it has no text."""
-    opened, head = read_head(source)
-    if not opened.mapping:
-        for mapping in filter(None, known):
-            with suppress(DataError):
-                if mapping.to_prompt(head[0]).text is None:
-                    return PromptSource(source=source, mapping=mapping)
-    with suppress(DataError):
-        if opened.mapping or not isinstance(detect(head, require_completion=False).mapping, Text):
-            return PromptSource(source=source)
-    column = find_prompt(list_columns(head))
-    if column is None:
-        raise DataError(head[0].where, f"has no text to use as the prompt in its columns {', '.join(head[0].value)}")
-    return PromptSource(source=source, mapping=Columns(prompt=column))
+    return Decision.model_validate({"input": mapping.prompt, "label": mapping.completion})
 
 
 def try_detect(head: Sequence[DataRow]) -> Mapping | None:

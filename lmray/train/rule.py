@@ -25,6 +25,7 @@ from lmray.data.chat.reasoning_turns import DisabledReasoningError
 from lmray.data.examples import DatasetSplits
 from lmray.data.label_counts import count_labels
 from lmray.data.prompt_completion import apply_plain_template
+from lmray.data.provenance import read_parents
 from lmray.errors import ConfigError, DataError, LmrayError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.lengths import count_longest_completion
@@ -400,7 +401,11 @@ class _Rule:
             return [], ""
         if job.evaluate.engine is None and (obstacle := self._find_generation_obstacle()):
             return ["loss"], obstacle
-        return ["loss", *choose_tasks(self._examples.train)], "by the kind of the answers"
+
+        rows = self._examples.train
+        if self._examples.findings.get("generated"):  # a teacher's wrong answers are no labels
+            rows = [row for row in rows if read_parents(row.columns) is None] or rows
+        return ["loss", *choose_tasks(rows)], "by the kind of the answers"
 
     def _list_retrieval_tasks(self) -> list[str]:
         try:

@@ -9,8 +9,6 @@ from typer.testing import CliRunner
 
 import lmray
 from lmray.cli.new import app
-from lmray.config.reader import parse_value
-from lmray.config.writer import apply_overrides
 from lmray.data.examples import read_examples
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
@@ -53,17 +51,6 @@ def test_a_hint_is_spelled_for_its_caller(hint, command, python):
 
 def test_a_partition_folder_is_no_override():
     assert not any(map(is_override, ["label=false", "data=2024/a.csv", "data.csv", "train.d/x=1"]))
-
-
-def test_overrides_keep_the_comments_of_other_fields():
-    text = "# head\ndata:  # rows\n  train:\n    - {source: a}\n  packing: true  # kept\nadapter: {r: 16}  # outdated\n"
-    changed = apply_overrides(text, ["data.train.0.weight=2", "data.bad_rows=skip", "adapter.r=4", "train.seed=1"])
-    assert re.findall("# (.*)", changed) == ["head", "rows", "kept"]
-    assert parse_value(changed, "") == {
-        "data": {"train": [{"source": "a", "weight": 2}], "packing": True, "bad_rows": "skip"},
-        "adapter": {"r": 4},
-        "train": {"seed": 1},
-    }
 
 
 @pytest.mark.integration

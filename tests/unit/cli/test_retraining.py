@@ -115,7 +115,7 @@ def test_finished_sweep_searches_again_unless_its_data_has_only_moved(cli, gener
 @pytest.mark.slow
 def test_pipeline_repeats_its_step_under_the_same_name(cli, generated):
     write_json(Path("weekly.yaml"), {"kind": "pipeline", "name": "weekly", "steps": {"train": {"job": generated}}})
-    job = load("weekly.yaml").steps["train"].job
+    job = choose_values(load("weekly.yaml").steps["train"].job)
     write_json(run_folder(job) / "plan.json", make_plan(job).to_json())
 
     write_tickets(90, (*TEAMS, "legal"))

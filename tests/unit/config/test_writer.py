@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from string import Template
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from lmray.config import read_document
-from lmray.config.writer import fill_template, to_inline_yaml
+from lmray.config.writer import to_inline_yaml
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]))
 ODD = ["", "1e5", "2024", "0x1f", "on", "null", "~", "a: b", "a #b", "- a", "{a}", "a, b", "'", '"', "a\nname: b", "$x"]
@@ -38,7 +40,8 @@ def read(tmp_path, text: str):
 @pytest.mark.parametrize("value", ODD)
 def test_any_string_round_trips(tmp_path, value):
     template = "kind: train\nname: $value  # of $value\ndata:\n  - {a: $value, b: [$value]}\n  - more: $mapping\n"
-    tree = read(tmp_path, fill_template(template, value=value, mapping={value: value}))
+    mapping = to_inline_yaml({value: value})
+    tree = read(tmp_path, Template(template).substitute(value=to_inline_yaml(value), mapping=mapping))
     assert tree == {"kind": "train", "name": value, "data": [{"a": value, "b": [value]}, {"more": {value: value}}]}
 
 
