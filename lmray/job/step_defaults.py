@@ -102,7 +102,7 @@ def assume_choices(step: Tree) -> Tree:
 def list_ungated_steps(steps: Mapping[str, Tree]) -> set[str]:
     """The steps of a valid graph that get the default gate.
 
-    If no step of a promoted artifact has `gate`, those are its evaluations before the promotion, or else its training.
+    If no step of a promoted artifact has `gate`, those are its training and its evaluations before the promotion.
     A pipeline that promotes also gates its syntheses.
     """
     promotions = [name for name, step in steps.items() if kind_of(step) == "promote"]
@@ -125,8 +125,8 @@ def list_ungated_steps(steps: Mapping[str, Tree]) -> set[str]:
 
         evaluations = [name for name in scoring if kind_of(earlier.get(name, {})) == "evaluate"]
         evaluations = [name for name in evaluations if find_training(steps, name) == training]
-        if evaluations:
-            ungated.update(evaluations)
-        elif steps[training]["job"].get("data", {}).get("eval", True) is not None:
+        ungated.update(evaluations)
+        # An evaluation may lack the base model or a score, so it does not replace the training's own gate.
+        if steps[training]["job"].get("data", {}).get("eval", True) is not None:
             ungated.add(training)
     return ungated

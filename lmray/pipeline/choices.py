@@ -71,7 +71,8 @@ def choose_gates(job: Job, metrics: Mapping[str, float], *, replaces_production:
     gates = []
     if base in metrics:
         # An embedder's run may keep its base model, and nothing beats a perfect score.
-        may_tie = scored.evaluate.is_pooling or (better == ">" and metric.unit == "fraction" and metrics[base] >= 1)
+        is_embedder = scored.evaluate.is_pooling or (isinstance(scored, TrainJob) and scored.fits_head)
+        may_tie = is_embedder or (better == ">" and metric.unit == "fraction" and metrics[base] >= 1)
         gates.append(f"{score} {better}{'=' if may_tie else ''} {base}")
     elif better == ">" and metric.unit == "fraction":
         gates.append(f"{score} > {0.5 if score == PREFERENCE_SCORE else 0}")
@@ -82,7 +83,14 @@ def choose_gates(job: Job, metrics: Mapping[str, float], *, replaces_production:
 
 
 def promotes_to_production(pipeline: PipelineJob, tree: Mapping[str, Any], name: str) -> bool:
-    """Whether `pipeline`, whose steps are `tree`, promotes the artifact of step `name` to production."""
+    """Whether `pipeline`, whose steps are `tree`, promotes the artifact of step `name` to production. False for a
+    training that leaves the comparison with production to an evaluation."""
+    if not isinstance(pipeline.steps[name].job, EvaluateJob):
+        for other, step in pipeline.steps.items():
+            is_gated = isinstance(step.job, EvaluateJob) and step.gate
+            if is_gated and artifact_of(tree, other) == artifact_of(tree, name):
+                return False
+
     for other, step in pipeline.steps.items():
         if step.promote is not None and step.promote.stage == "production":
             training = find_training(tree, other)

@@ -9,7 +9,7 @@ from lmray.config import Document, decode, dump, dump_written
 from lmray.context import LocalContext
 from lmray.data.examples import read_examples
 from lmray.errors import ConfigError
-from lmray.job import PipelineJob, load
+from lmray.job import PipelineJob, TrainJob, load
 from lmray.job.step_defaults import get_data_step
 from lmray.pipeline.choices import choose_gates
 from lmray.pipeline.graph import format_graph
@@ -45,10 +45,10 @@ def test_promotion_without_a_gate_takes_no_model_that_is_wrong_or_worse(fake, ma
     assert fake(job.changed(RETRAIN | {"steps.evaluate.gate": []})).status == "succeeded" and stages() != first
 
 
-def test_default_gate_goes_to_the_last_scores_before_the_promotion(make):
-    assert list_gated(make(STEPS)) == ["evaluate"]
+def test_default_gate_goes_to_all_scores_before_the_promotion(make):
+    assert list_gated(make(STEPS)) == ["train", "evaluate"]
     assert list_gated(make(STEPS | {"evaluate": {"job": EVALUATE, "after": ["promote"]}})) == ["train"]
-    assert list_gated(make(STEPS | {"label": {"job": LABEL}})) == ["evaluate", "label"]
+    assert list_gated(make(STEPS | {"label": {"job": LABEL}})) == ["train", "evaluate", "label"]
     assert not list_gated(make({"train": {"job": TRAIN}, "label": {"job": LABEL}}))
     assert not list_gated(make(STEPS | {"train": {"job": TRAIN, "gate": ["eval.loss < 1"]}}))
     assert not list_gated(make(STEPS).changed({"steps.train.gate": []}))
@@ -154,3 +154,10 @@ def test_next_version_of_a_short_training_is_compared_with_production(make, tiny
     comparison = result.details["steps"]["train"]["gate"][-1]
     assert "production.eval.exact_match" in comparison["gate"] and comparison["version"] == versions[0] != versions[1]
     assert pipeline(job, context, StepExecutor(run_in_process)).status == "already-done"
+
+
+def test_an_embedder_that_decides_may_tie_with_its_frozen_base():
+    data = {"train": {"source": "a.csv", "mapping": "decision"}, "eval": 0.1}
+    job = TrainJob(name="a", model="embedder", data=data, method="embed", evaluate={"tasks": ["decision"]})
+    gates = choose_gates(job, {"eval.accuracy": 0.875, "base.accuracy": 0.875}, replaces_production=False)
+    assert gates == ["eval.accuracy >= base.accuracy"]
