@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -119,7 +120,8 @@ class _DataChooser:
         # An override counts the user's sources, among which a pattern or a folder stands for its files.
         named = [index for index, one in enumerate(self.written) if where == one or where.startswith(f"{one}:")]
         patterns = [index for index, one in enumerate(self.written) if not Path(one).is_file()]
-        index = next(iter(named or patterns), 0)
+        matching = [index for index in patterns if fnmatchcase(where, f"{self.written[index]}*")]
+        index = next(iter(named or matching or patterns), 0)
 
         hint = re.sub(r"(?<=[`' ])data\.train\.\d+\.", f"data.train.{index}.", hint)
         hint = hint.replace(MAPPING_OPTION, f"'data.train.{index}.mapping=").replace("`--embed`", "`method=embed`")

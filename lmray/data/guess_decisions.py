@@ -33,7 +33,7 @@ def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[li
     decides = decides and all(map(_may_decide, sources))
     if decides and labels.num_too_many:
         raise _refuse_many_labels(sources[0], columns[0], labels.num_too_many)
-    if decides and labels.placeholders:
+    if labels.placeholders and (decides or isinstance(sources[0].mapping, Decision)):
         raise _refuse_placeholders(sources[0], columns[0], labels)
 
     labeled = []
@@ -80,8 +80,12 @@ def _refuse_many_labels(source: GuessedSource, column: str, count: int) -> DataE
 
 def _refuse_placeholders(source: GuessedSource, column: str, labels: LabelColumn) -> UnsureGuessError:
     mapping = source.mapping
-    assert isinstance(mapping, Columns)
-    kept = labels.to_decision(mapping.prompt, column)
+    if isinstance(mapping, Decision):
+        own = {name: getattr(mapping, name) for name in mapping.model_fields_set}
+        kept = labels.to_decision(mapping.input, column).model_copy(update=own)
+    else:
+        assert isinstance(mapping, Columns)
+        kept = labels.to_decision(mapping.prompt, column)
 
     rename = labels.rename or {}
     spellings = [cell for cell, label in rename.items() if label in labels.placeholders]

@@ -98,6 +98,9 @@ def find_own_split(sources: Sequence[DataSource], eval: Sequence[str] = ()) -> O
     if eval and not is_own_split:  # a file with a split column may be named for both purposes
         own.test += own.validation
         own.validation = [_read_like(sources[0], location) for location in eval]
+    if own.held_out:  # the rows are split already, and a filter on that column would join them again
+        own.doubts = []
+    own.notes += map(describe_as_warning, own.doubts)
     if own.validation:
         own.notes += [f"split      {describe_part(source)}: neither trained nor validated on" for source in own.test]
     return own
@@ -256,7 +259,6 @@ def _divide_rows(source: DataSource, own: OwnSplit, *, must_train: bool) -> None
         own.train.append(source)
         if doubt := _find_unknown_split(source, len(own.train) - 1, counts):
             own.doubts.append(doubt)
-            own.notes.append(describe_as_warning(doubt))
         return
 
     values: dict[str | None, list[str]] = {}

@@ -142,6 +142,10 @@ def _choose_site_rows(job: AnyFederation, *, splits: bool) -> tuple[AnyFederatio
         fields["split"] = max((one.split for one in site_splits if one and one.split), default=data.eval.split)
         for name in ("by", "stratify"):
             values = {getattr(one, name, None) for one in site_splits}
+            if name == "by" and len(values) > 1:
+                columns = ", ".join(sorted(f"`{value}`" for value in values if value))
+                hint = "give that column one name at every site; or `job.data.eval.by=null` lets a group's rows part"
+                raise DataError("sites", f"only some of them have groups of rows in {columns}", hint=hint)
             if len(values) == 1 and (value := values.pop()):
                 fields[name] = value
     if fields := {name: value for name, value in fields.items() if name not in data.eval.model_fields_set}:

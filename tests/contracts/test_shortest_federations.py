@@ -69,6 +69,13 @@ def test_a_doubt_about_a_site_has_a_remedy_for_that_site(make_job):
     assert [site.data[0].filter for site in choose_values(mended).sites] == [None, {"rating": {"min": 1}}]
 
 
+def test_groups_at_only_one_site_stop_the_plan(make_job):
+    job = make_job([row | {"doc_id": f"d{index // 3}"} for index, row in enumerate(ROWS[:60])], ROWS[60:])
+    with pytest.raises(DataError, match="doc_id"):
+        choose_values(job)
+    assert choose_values(job.changed({"job.data.eval": {"by": None}})).job.data.eval.split == 0.2
+
+
 def test_a_stored_federation_keeps_its_values(make_job, monkeypatch):
     job = make_job(MARKED, ROWS[50:])
     first = complete_job(job)

@@ -76,6 +76,23 @@ def test_either_of_two_labels_is_decided(choose, tiny_model, tmp_path, is_embedd
     assert [job.fits_head for job in jobs] == [is_embedder] * 2
 
 
+def test_a_placeholder_stops_the_next_version_too(choose):
+    with pytest.raises(DataError, match="N/A"):
+        choose("placeholder", "data.train.0.mapping={name: decision, input: text, label: team}")
+
+
+def test_a_test_file_settles_a_column_of_folds_and_a_hint_names_the_right_pattern(choose, tmp_path):
+    for folder, table in (("a", "split"), ("b", "ratings")):
+        (tmp_path / folder).mkdir()
+        write_jsonl(tmp_path / folder / "train.jsonl", TABLES[table][:40])
+        write_jsonl(tmp_path / folder / "test.jsonl", TABLES[table][40:])
+
+    examples = read_examples(choose("split", f"data={tmp_path}/a/*.jsonl").data)
+    assert (len(examples.train), len(examples.eval)) == (40, 20)
+    with pytest.raises(DataError, match=r"data\.train\.1\.filter"):
+        choose("split", f"data=[{tmp_path}/a/*.jsonl, {tmp_path}/b/*.jsonl]")
+
+
 def test_either_of_two_texts_is_written(choose):
     jobs = paste_remedies(choose, "direction")
     assert [job.data.train[0].mapping.completion for job in jobs] == ["french", "english"]

@@ -344,7 +344,12 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     chosen = [line for line in prepared.job.choices.lines if line not in job.choices.lines]
     job = prepared.job
     takes_images = prepared.model.find_image_processor(trust_remote_code=job.model.trust_remote_code)
-    read = partial(read_examples, takes_images=takes_images)
+    read = partial(
+        read_examples,
+        preferences=job.reads_preferences,
+        require_completion=job.data_kind != "prompts",
+        takes_images=takes_images,
+    )
     if job.evaluate.is_pooling:
         task = require_pooling_task(prepared.model.folder, prepared.model.source)
         read = partial(read_retrieval_examples, is_reranker=task == "rerank")

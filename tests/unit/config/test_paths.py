@@ -82,7 +82,7 @@ def test_names_stay_names_whatever_lies_beside_the_job_file(jobs):
     (jobs / "smollm2-135m").mkdir()
     (jobs / "helper").mkdir()
     targets = "{label: a, adapter: helper}, {label: b, adapter: ./helper}, {label: c, model: mine}"
-    text = f"kind: evaluate\nname: e\nmodel: {{source: smollm2-135m}}\ntargets: [{targets}]\nevaluate: {{}}\n"
+    text = f"kind: evaluate\nname: e\nmodel: {{source: smollm2-135m}}\ntargets: [{targets}]\nevaluate: {{tasks: []}}\n"
     (jobs / "evaluate.yaml").write_text(text)
     job = lmray.load(jobs / "evaluate.yaml")
     assert job.model.source == "smollm2-135m"

@@ -66,18 +66,18 @@ def test_a_cover_sheet_is_doubted_by_the_command_the_console_and_the_api(tmp_pat
     with pytest.raises(DataError) as command:
         inspect_source(str(path))
     with pytest.raises(DataError) as api:
-        make_sources([str(path)], FineTuningRequest(model="m", training_file="file-1"), lambda warning: None)
+        make_sources([str(path)], FineTuningRequest(model="m", training_file="file-1"), print, print)
     assert doubt in command.value.found and doubt in api.value.found
     assert "`tickets`" in api.value.hint and '{"sheet": ' in api.value.hint
-    assert preview_file(path, "a.xlsx", "front")["doubt"] is None
+    assert "cover" not in (preview_file(path, "a.xlsx", "front")["doubt"] or "")
 
 
-def test_the_console_and_the_api_warn_of_a_label_that_is_passed_over(tmp_path):
+def test_the_console_and_the_api_doubt_which_of_two_labels_is_the_answer(tmp_path):
     path = Table("", "text=text, category=a|b, team=c|d").write(tmp_path)
-    warnings = []
-    make_sources([str(path)], FineTuningRequest(model="m", training_file="file-1"), warnings.append)
-    warning = preview_file(path, "a.jsonl")["warning"]
-    assert "`team`" in warning and warning in warnings
+    with pytest.raises(DataError) as api:
+        make_sources([str(path)], FineTuningRequest(model="m", training_file="file-1"), print, print)
+    doubt = preview_file(path, "a.jsonl")["doubt"]
+    assert "`team`" in doubt and doubt in api.value.found
 
 
 def test_long_cells_and_long_files_are_cut(tmp_path, monkeypatch):
