@@ -38,7 +38,8 @@ def test_only_the_template_names_plugins(tiny_model, site, workdir, tmp_path):
             body = {"model": "tiny", "training_file": endpoint.upload(to_jsonl(rows)), "metadata": {"method": name}}
             record = endpoint.app.state.fine_tuning.make_record("support", body | grade(name=name))
             validation = validate(record, endpoint.app.state.teams.store.location, "studio", False)
-            assert validation.error is None and validation.job["callbacks"] == ["counter"]
+            assert validation.error is None
+            assert [callback["name"] for callback in validation.job["callbacks"]] == ["counter"]
             assert [reward["name"] for reward in validation.job["method"]["rewards"]] == ["string_check"]
     assert "acme.training" in sys.modules and not {"acme.text", "brevity"} & sys.modules.keys()
 

@@ -102,7 +102,7 @@ def test_interrupt_saves_running_trials_and_sweep_resumes(make, folder):
     def interrupt(engine, trial, until):
         engine.recorder.num_interrupts = int(trial == "002")
 
-    job = make(search={"num_trials": 3}, scheduler={"name": "asha", "grace_steps": 1})
+    job = make(search={"num_trials": 3}, scheduler={"name": "asha", "grace_steps": 1}, max_concurrent_trials=2)
     assert InProcess(job, interrupt).run().status == "stopped" and not (folder / "result.json").exists()
     assert states_in(folder)["001"] == ("unfinished", 1) and len(read_trials(folder)) == 2
     assert json.loads((folder / "sweep.json").read_text())["status"] == "stopped"

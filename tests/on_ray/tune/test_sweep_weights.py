@@ -231,6 +231,7 @@ def test_the_peak_counts_running_trials_and_one_model_of_each_size(make):
     space = {"method.remaining": {"choice": [0.6, 0.8, 1.0]}, RATE: {"loguniform": [1e-3, 1e-1]}}
     objectives = {"eval.loss": "min", "model.parameters": "min"}
     job = make({"method": "prune"}, space=space, objectives=objectives, search={"num_trials": 32}, scheduler="none")
+    job = job.changed({"max_concurrent_trials": 2})
     disk = estimate_sweep_disk(job, job.job, sizes, 8)
     assert (disk.peak_bytes, disk.final_bytes) == (2 * 201 + 300, 300)
     assert estimate_sweep_disk(job.changed({"search.keep_weights": "all"}), job.job, sizes, 8).final_bytes == 3200

@@ -127,8 +127,7 @@ def test_the_command_takes_its_own_hints(tmp_path, tiny_model, is_pipeline):
     (tmp_path / "job.yaml").write_text(result.stdout)
     job = lmray.load(tmp_path / "job.yaml")
     if is_pipeline:
-        sections = [step.job.data for step in job.steps.values() if step.job]
-        assert len(sections) > 2
+        sections = [job.steps[name].job.data for name in ("teacher", "train")]  # the synthesis inherits its data
         assert all(data.bad_rows == "skip" and data.train[0].filter == {"meta.score": {"min": 3}} for data in sections)
     else:
         assert sorted(row["meta"]["score"] for row in list_rows(job)) == [3] * 8 + [4] * 8

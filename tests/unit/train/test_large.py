@@ -20,6 +20,7 @@ from lmray.scheduling.resources.hardware import Machine
 from lmray.sweep.estimate import find_largest_trial
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
+from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
 
 pytestmark = pytest.mark.integration
@@ -68,7 +69,7 @@ def test_job_fits_the_gpus_that_it_requests(path, model, tmp_path):
         rows = [row | {"order": 1} for row in rows]
     data = [{"source": str(write_jsonl(tmp_path / "rows.jsonl", rows))}]
     changed = job.changed({"model.source": str(model), "data.train": data, "data.eval.by": "topic"})
-    plan = make_plan(changed, machines=(NODE,))
+    plan = make_plan(choose_values(changed), machines=(NODE,))
     assert plan.model.parameters > 7e9 and plan.model.trainable_parameters < 2e8
     assert (plan.dtype, plan.device) == ("bfloat16", "cuda") and plan.samples > 1
     assert 15 * GIB < plan.memory_bytes["total"] < 72 * GIB

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from functools import partial
 
 import pytest
 import torch
@@ -83,6 +84,7 @@ def test_the_saved_model_is_the_trained_one(job, tmp_path, changes):
 
 
 def test_a_run_that_an_earlier_release_began_resumes_under_its_masks(job, tmp_path):
+    job = partial(job, method__schedule="at once", method__search_fraction=0.1, method__search_loss="completion")
     whole, old, today = job("whole", **SHORT), job("old", **SHORT), job("old", method__recovery="sliced", **SHORT)
     run_here(whole, tmp_path / "scratch")
     plan = make_plan(old).to_json() | {name: getattr(make_plan(today), name) for name in ("run_key", "fields")}

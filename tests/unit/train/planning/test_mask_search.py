@@ -41,7 +41,7 @@ def find_warnings(job) -> list[str]:
 
 @pytest.mark.parametrize("method", [{}, ALL])
 def test_the_plan_counts_the_tokens_that_the_search_reads(make_job, tmp_path, monkeypatch, method):
-    job = make_job(method | {"search": "joint"})
+    job = make_job({"search_fraction": 0.1, "search_loss": "completion"} | method | {"search": "joint"})
     seen = {}
     compute_gradients = Policy.compute_gradients
 
