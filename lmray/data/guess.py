@@ -343,8 +343,9 @@ def _swap_answer(mapping: Mapping, answer: str) -> Columns | None:
         return Columns(prompt=mapping.column, completion=answer)
     if not isinstance(mapping, Columns) or mapping.choices is not None or mapping.completion == answer:
         return None
-    inputs = tuple(name for name in mapping.input_columns if name != answer) or (mapping.completion,)
-    return mapping.model_copy(update={"prompt": inputs if len(inputs) > 1 else inputs[0], "completion": answer})
+    inputs = [name for name in mapping.input_columns if name != answer] or [mapping.completion]
+    prompt = tuple(inputs) if len(inputs) > 1 else inputs[0]
+    return mapping.model_copy(update={"prompt": prompt, "completion": answer})
 
 
 def _decide_on(mapping: Mapping, labels: Collection[str]) -> Mapping:
