@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors.torch import load, load_file, save
 
+from lmray.config import dump
+from lmray.data.choose import RowUse, choose_data
+from lmray.data.spec import DataSpec, EvalData
+from lmray.errors import DataError
 from lmray.federate.aggregation import make_aggregation_mode
 from lmray.federate.flower.error_codes import PolicyError
 from lmray.federate.flower.outbound import check_factors, select_description, select_eval_metrics, select_train_metrics
@@ -16,15 +22,36 @@ from lmray.federate.jobs import get_site_place, has_per_site_eval, make_eval_job
 from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, TrainRequest
 from lmray.federate.prepare import inspect_site, read_adapted_shapes
 from lmray.federate.site_worker import SiteWorker
-from lmray.job import FederateJob
+from lmray.job import FederateJob, Site
+from lmray.job.choices import has_image_model
+from lmray.job.stored import read_stored_job
 from lmray.models.loading.source import find_job_model
 from lmray.models.lora_delta import WEIGHTS, parse_factors
 from lmray.models.precision import with_measured_flops
 from lmray.scheduling.resources.hardware import get_local_machine
+from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import open_store
 
 SiteReply = tuple[dict[str, Any], bytes]
+
+
+def _choose_rows(site: Site, job: FederateJob, folder: Path) -> Site:
+    """`site` with the columns that its policy leaves open, and without the rows that are marked as held out. If its
+    first run, which lies in `folder`, has read the data as written, it goes on so. Raises DataError."""
+    data = DataSpec(train=site.data, eval=EvalData(by=None, stratify=False), bad_rows=job.job.data.bad_rows)
+    first = min(folder.glob("from-*"), default=None)
+    stored = first and read_stored_job(first)
+    if stored and stored.values["data"]["train"] == dump(data)["train"]:
+        return site
+
+    use = RowUse("answers", takes_images=partial(has_image_model, job.job, job.storage))
+    try:
+        chosen, _ = choose_data(data, use, "site")
+    except DataError as error:
+        error.hint = error.hint and error.hint.replace("site.train.", "site.data.")
+        raise
+    return site.model_copy(update={"data": chosen.train})
 
 
 class SiteHandler:
@@ -32,10 +59,11 @@ class SiteHandler:
 
     def __init__(self, policy: SitePolicy, job: FederateJob):
         self._inbound = policy.inbound_filter
-        self.site = policy.site
         location = open_store(policy.storage).location  # never the store that the job names
-        self.job = job.model_copy(update={"sites": (self.site,), "superlink": None, "storage": location})
-        place = get_site_place(self.job, self.site.name)
+        job = job.model_copy(update={"superlink": None, "storage": location})
+        place = get_site_place(job, policy.site.name)
+        self.site = _choose_rows(policy.site, job, open_run_storage(job, place).folder)
+        self.job = job.model_copy(update={"sites": (self.site,)})
         self.worker = SiteWorker(place, make_aggregation_mode(job), memory_bytes=self.site.memory_bytes)
 
     def describe(self, request: dict[str, Any], body: bytes) -> SiteReply:

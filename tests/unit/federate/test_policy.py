@@ -8,6 +8,8 @@ from datetime import datetime
 import pytest
 import yaml
 
+from lmray.data.examples import read_examples
+from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError
 from lmray.federate.flower.policy import read_policy
 from lmray.federate.flower.site import SiteHandler
@@ -17,7 +19,10 @@ from lmray.federate.plan import SitePlan
 from lmray.federate.prepare import _list_memory_savings
 from lmray.federate.program import make_train_request
 from lmray.federate.record import SiteState
+from lmray.job.stored import write_stored_job
 from lmray.scheduling.resources.hardware import Machine
+from lmray.store.runs.storage import open_run_storage
+from lmray.testing.jobs import write_jsonl
 
 
 @pytest.fixture
@@ -132,3 +137,18 @@ def test_policy_with_decisions_is_rejected(policy, tmp_path):
     (tmp_path / "north.yaml").write_text(yaml.safe_dump(tree))
     with pytest.raises(ConfigError, match="mapping `decision`"):
         read_policy(tmp_path / "north.yaml")
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_site_leaves_out_marked_rows_unless_it_began_with_them(policy, tmp_path, has_begun):
+    site_policy, job = policy()
+    rows = [{"prompt": f"{n} + 1?", "completion": str(n + 1), "split": "train" if n % 4 else "test"} for n in range(40)]
+    write_jsonl(tmp_path / "site0.jsonl", rows)
+    if has_begun:
+        folder = open_run_storage(job, "runs/together/sites/north/from-0001").folder
+        folder.mkdir(parents=True, exist_ok=True)
+        write_stored_job(folder, make_site_job(job, site_policy.site))
+
+    handler = SiteHandler(site_policy, job)
+    examples = read_examples(DataSpec(train=make_site_job(handler.job, handler.site).data.train))
+    assert len(examples.train) == (40 if has_begun else 30)
