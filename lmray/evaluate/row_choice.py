@@ -19,6 +19,7 @@ from lmray.component_types import TASKS
 from lmray.config import Component, dump
 from lmray.config.writer import to_inline_yaml
 from lmray.data.choose import RowUse, choose_data
+from lmray.data.detect import detect
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.fields import has_field
 from lmray.data.fingerprints import decode_fingerprints, find_seen
@@ -39,7 +40,8 @@ from lmray.store.storage.store import open_store
 Origins = Mapping[str, Mapping[str, Any]]
 """What each target that lmray has trained records of its data, by the name of its version or folder."""
 MIN_SEEN_FRACTION = 0.2
-"""Data counts as the targets' training data if they were trained on this fraction of it. A test file may have a few."""
+"""Data counts as the targets' training data if they were trained on this fraction of it, or if it has this fraction
+of their training rows, as a table that has grown does. A test file may have a few."""
 
 
 def choose_scored_rows(job: EvaluateJob) -> EvaluateJob:
@@ -56,10 +58,30 @@ def choose_scored_rows(job: EvaluateJob) -> EvaluateJob:
     lines: list[str] = []
     if job.has_open_tasks:
         job = _choose_pooling_task(job, lines)
+    if "data_kind" not in job.model_fields_set and not job.evaluate.is_pooling:
+        job = _choose_data_kind(job, lines)
     job = job.model_copy(update={"data": _choose_data(job, lines)})
     if job.has_open_tasks:
         job = _choose_tasks(job, lines)
     return record_choices(given, job, [line for line in lines if line not in given.choices.lines])
+
+
+def _choose_data_kind(job: EvaluateJob, lines: list[str]) -> EvaluateJob:
+    """Preferences are read as their training reads them."""
+    assert job.data is not None
+    source = _read_as_trained(job.data.train[0], 0, _read_origins(job), job.storage, [])
+    try:
+        opened, head = read_head(source.source, source.mapping, **source.model_dump(include=READER_FIELDS))
+        mapping = opened.mapping or detect(head).mapping
+        example = mapping.to_example(head[0])
+    except DataError:  # the evaluation's own reading reports it
+        return job
+    if example.rejected is None and example.label is None:
+        return job
+
+    kind = "unpaired" if example.rejected is None else "pairs"
+    lines.append(f"chosen     data_kind: {kind}; the rows are preferences")
+    return job.model_copy(update={"data_kind": kind})
 
 
 def _choose_data(job: EvaluateJob, lines: list[str]) -> DataSpec:
@@ -145,7 +167,8 @@ def _is_training_data(job: EvaluateJob, data: DataSpec, origins: Origins) -> boo
         examples = _read_rows(job, data).eval
     except DataError:  # the evaluation's own reading reports it
         return False
-    return find_seen(examples, decode_fingerprints(contents)).sum() >= MIN_SEEN_FRACTION * len(examples)
+    trained = decode_fingerprints(contents)
+    return find_seen(examples, trained).sum() >= MIN_SEEN_FRACTION * min(len(examples), len(trained))
 
 
 def _read_rows(job: EvaluateJob, data: DataSpec) -> DatasetSplits:
@@ -286,6 +309,9 @@ def _choose_tasks(job: EvaluateJob, lines: list[str]) -> EvaluateJob:
     tasks = ["loss"] if has_loss else []
     if job.data.question is not None:
         return _with_tasks(job, [*tasks, "decision"], "the rows have labels", lines)
+
+    if job.reads_preferences and tasks:
+        return _with_tasks(job, tasks, "the rows have no single right answer", lines)
 
     try:
         examples = _read_rows(job, job.data)

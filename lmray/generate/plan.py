@@ -161,7 +161,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     adapters = _resolve_adapters(job, model, prompts, _read_pinned_adapters(job, plan))
     system_messages = _read_system_messages(job, model, adapters)
     if plan is None:  # workers do not repeat the warning
-        _warn_of_decision_models(job, model, adapters)
+        _refuse_decision_models(job, model, adapters)
     if system_messages and prompts.has_chats:
         add_template_shims(tokenizer, prompts.features | {SYSTEM})
     trust_remote_code = job.model.trust_remote_code
@@ -202,7 +202,7 @@ def _read_pinned_adapters(job: BatchJob, plan: GeneratePlan | None) -> dict[str,
     return {text: adapter["name"] for text, adapter in stored["adapters"].items()} if stored else {}
 
 
-def _warn_of_decision_models(job: BatchJob, model: ResolvedModel, adapters: Mapping[str, ResolvedAdapter]) -> None:
+def _refuse_decision_models(job: BatchJob, model: ResolvedModel, adapters: Mapping[str, ResolvedAdapter]) -> None:
     if not isinstance(job, GenerateJob) or job.requests is not None:
         return
     folders = {name: adapter.folder for name, adapter in adapters.items()}
@@ -211,8 +211,8 @@ def _warn_of_decision_models(job: BatchJob, model: ResolvedModel, adapters: Mapp
 
     for name, folder in folders.items():
         if (folder / DECISION_FILE).is_file():
-            hint = "chat `requests` in place of `data` get its labels, and so does `Model.decide`"
-            logger.warning("`%s` is a decision model, whose completions of `data` may be nonsense; %s", name, hint)
+            hint = "`Model.decide` labels a table, and so does a job with chat `requests` in place of `data`"
+            raise ConfigError("data", f"gets completions, but `{name}` is a decision model and writes none", hint=hint)
 
 
 def _read_system_messages(

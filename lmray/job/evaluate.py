@@ -73,7 +73,7 @@ class EvaluateJob(Job):
     rows and fewer than half remain. A gate sets this to compare with production."""
     data_kind: DataKind = "answers"
     """Reads and splits the rows as a training does: `pairs` like DPO, `unpaired` like KTO, and `prompts` like GRPO. The
-    chosen or desirable completion is the reference. A gate sets this after such a training."""
+    chosen or desirable completion is the reference. Default: by the rows, or by the training that a step follows."""
 
     @property
     def engine(self) -> EngineConfig | None:

@@ -12,10 +12,11 @@ from lmray.components.tasks._judge.config import JudgeConfig
 from lmray.components.tasks._judge.engine import find_judge_model
 from lmray.config import Document, dump, dump_written
 from lmray.data.chat.template import render
-from lmray.errors import DataError
+from lmray.errors import ConfigError, DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.prepare import find_length_warning, prepare_evaluation
 from lmray.evaluate.recheck import get_evaluation_statuses
+from lmray.evaluate.row_choice import choose_scored_rows
 from lmray.evaluate.versions import make_version_job
 from lmray.job import EvaluateJob, ServeJob, TrainJob, decode_job
 from lmray.job.stored import read_stored_job
@@ -100,6 +101,7 @@ def list_tasks(job):
         ("json", ["loss", "json_match"]),
         ("labels", ["loss", "decision"]),
         ("text", ["loss"]),
+        ("pairs", ["loss"]),
         ("queries", ["retrieval"]),
     ],
 )
@@ -118,6 +120,34 @@ def test_a_job_and_the_command_choose_alike(make_evaluation, tiny_model):
     ours = dump(prepare_evaluation(job).job)
     theirs = dump(prepare_evaluation(command).job)
     assert (ours["data"], ours["evaluate"]) == (theirs["data"], theirs["evaluate"])
+
+
+@pytest.mark.parametrize(("rows", "kind"), [("pairs", "pairs"), ("votes", "unpaired"), ("30 sums", "answers")])
+def test_preferences_are_read_as_such(make_evaluation, rows, kind):
+    assert choose_scored_rows(make_evaluation(ROWS[rows])).data_kind == kind
+
+
+@pytest.mark.integration
+def test_the_check_of_an_evaluation_reads_pairs(make_evaluation):
+    assert "chosen     data_kind: pairs" in str(lmray.check(make_evaluation(ROWS["pairs"])))
+
+
+@pytest.mark.integration
+def test_a_table_that_has_grown_is_still_split_as_it_was_trained(make_evaluation, tiny_model):
+    source = make_evaluation(make_sums(60)).data.train[0].source
+    job = TrainJob(name="own", model=str(tiny_model), data=source, train={"max_steps": 1}, evaluate={"tasks": []})
+    run_in_process(complete_job(job))
+
+    result = run_in_process(make_evaluation(make_sums(600), TUNED, evaluate={"tasks": ["loss"]}))
+    assert result.details["seen_rows"] == {"tuned": 0}
+
+
+@pytest.mark.integration
+def test_a_batch_of_data_refuses_a_decision_model(tiny_model, tmp_path):
+    source = str(write_jsonl(tmp_path / "rows.jsonl", ROWS["labels"][:30]))
+    run_in_process(complete_job(TrainJob(name="own", model=str(tiny_model), data=source, train={"max_steps": 1})))
+    with pytest.raises(ConfigError, match="is a decision model"):
+        lmray.check({"kind": "generate", "name": "labels", "model": str(tiny_model), "adapter": "own", "data": source})
 
 
 @pytest.mark.integration
