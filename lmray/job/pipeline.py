@@ -19,7 +19,7 @@ from pydantic_core import CoreSchema, ErrorDetails, InitErrorDetails, PydanticCu
 
 from lmray.config import Config, Document, HoldsPath, dump_written
 from lmray.config.base import ClassSelector, annotate_schema, dump_member
-from lmray.config.short_forms import expand_short_forms
+from lmray.config.short_forms import ShortForm, ShortSection, expand_short_forms
 from lmray.errors import did_you_mean
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
@@ -80,8 +80,10 @@ class JobByKind(ClassSelector):
         raise _to_error(GraphProblem((), found, ", ".join(STEP_KINDS), hint))
 
 
-class Promotion(Config):
-    """Promotes an artifact version to a stage, as `lmray artifacts promote` does."""
+class Promotion(ShortSection):
+    """Promotes an artifact version to a stage, as `lmray artifacts promote` does. A string sets `artifact`."""
+
+    short_form = ShortForm(string="artifact", example="`ARTIFACT`, or `{artifact: ARTIFACT, stage: staging}`")
 
     artifact: str
     """`NAME@VERSION`, like `${steps.train.artifact}`."""
@@ -89,8 +91,10 @@ class Promotion(Config):
     """The stage that the version is promoted to."""
 
 
-class Export(Config):
-    """Exports an artifact, as `lmray artifacts export` does."""
+class Export(ShortSection):
+    """Exports an artifact, as `lmray artifacts export` does. A string sets `artifact`."""
+
+    short_form = ShortForm(string="artifact", example="`ARTIFACT`, or `{artifact: ARTIFACT, format: gguf}`")
 
     artifact: str
     """The artifact to export, like `${steps.train.artifact}`."""

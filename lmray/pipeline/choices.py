@@ -59,7 +59,9 @@ def choose_gates(job: Job, metrics: Mapping[str, float], *, replaces_production:
     scored = job.job if isinstance(job, SweepJob | FederateJob) else job
     assert isinstance(scored, TrainJob | EvaluateJob)
     names = [*list_task_scores(scored), *CHOSEN_SCORES, PREFERENCE_SCORE]
-    if can_score_again(job, "eval.loss"):  # else it is a method's own loss, which the base model lacks
+    # A method's own loss has no value for the base model, and DPO often raises the loss of the chosen answers.
+    has_preferences = isinstance(job, EvaluateJob) and job.reads_preferences
+    if can_score_again(job, "eval.loss") and not has_preferences:
         names.append("eval.loss")
     score = next((name for name in names if name in metrics), None)
     if score is None:

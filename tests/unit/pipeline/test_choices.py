@@ -161,3 +161,16 @@ def test_an_embedder_that_decides_may_tie_with_its_frozen_base():
     job = TrainJob(name="a", model="embedder", data=data, method="embed", evaluate={"tasks": ["decision"]})
     gates = choose_gates(job, {"eval.accuracy": 0.875, "base.accuracy": 0.875}, replaces_production=False)
     assert gates == ["eval.accuracy >= base.accuracy"]
+
+
+def test_an_evaluation_of_preferences_is_not_gated_on_the_loss_of_its_chosen_answers(make):
+    job = make(STEPS).steps["evaluate"].job.changed({"data_kind": "pairs", "evaluate.tasks": ["loss"]})
+    assert choose_gates(job, {"eval.loss": 2.0, "base.loss": 1.0}, replaces_production=True) == []
+
+
+def test_a_promotion_and_an_export_may_be_only_their_artifact(make):
+    artifact = "${steps.train.artifact}"
+    job = make({"train": {"job": TRAIN}, "promote": {"promote": artifact}, "export": {"export": artifact}})
+    assert job.steps["promote"].promote.artifact == job.steps["export"].export.artifact == artifact
+    assert list_gated(job) == ["train"]
+    assert job.changed({"steps.promote.promote.stage": "staging"}).steps["promote"].promote.artifact == artifact
