@@ -201,7 +201,7 @@ class SchedulerConfig(_Named):
     """Ray Tune's scheduler for early stopping of trials by their validation metric. `asha`: the best one in
     `reduction_factor` continues at each rung. `median`: a trial stops if it is worse than the median of the others."""
     grace_steps: Annotated[int, Field(ge=1)] = 20
-    """The first rung: steps before a trial may be stopped. The plan raises the default to a quarter of its steps."""
+    """The first rung: steps before a trial may be stopped. The plan chooses a quarter of its steps."""
     reduction_factor: Annotated[int, Field(ge=2)] = 2
     """Ratio between the steps of consecutive rungs."""
 

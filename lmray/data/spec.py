@@ -196,6 +196,12 @@ class DataSpec(ShortSection):
     """Random seed of `train_fraction` and `replay`. The split has its own."""
 
     @property
+    def is_written_out(self) -> bool:
+        """Whether the job names its split, its length and its packing, and so was fitted to its rows. A plan then
+        only warns of their ratings and of their tool calls' format."""
+        return self.model_fields_set.issuperset(("eval", "max_length", "packing"))
+
+    @property
     def question(self) -> Question | None:
         """The question of the training sources with the mapping `decision`, if there are any."""
         return next(iter(_list_questions(self.train)), None)

@@ -21,7 +21,7 @@ from pydantic import (
 
 from lmray.component_types import TASKS
 from lmray.components.methods.base import list_validation_metrics
-from lmray.config import CHOSEN, dump
+from lmray.config import CHOSEN, Document, decode, dump, dump_written
 from lmray.config.search import MAX_ENUMERATED, Pick, SchedulerConfig, SearchConfig, Space
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.base import Job
@@ -173,6 +173,18 @@ class SweepJob(Job):
             return SOURCE_KEY
         sections = self.space[MODEL_KEY].choice if MODEL_KEY in self.space else None
         return MODEL_KEY if any(isinstance(one, Mapping) and "source" in one for one in sections or ()) else None
+
+    def with_model_sections(self) -> SweepJob:
+        """A copy that varies `model` in place of `model.source`, so that each base model can have its own settings.
+        The sweep stays as it is if its space has another use for either key."""
+        conditions = [key for space in self.space.values() for key in space.when]
+        if SOURCE_KEY not in self.space or MODEL_KEY in self.space or SOURCE_KEY in conditions:
+            return self
+
+        tree = dump_written(self)
+        entry = tree["space"].pop(SOURCE_KEY)
+        tree["space"][MODEL_KEY] = entry | {"choice": [{"source": source} for source in entry["choice"]]}
+        return decode(SweepJob, Document(self.name, tree)).with_choices(self.choices)
 
     @property
     def compares_base_models(self) -> bool:

@@ -52,6 +52,8 @@ def complete_job(job: AnyJob, folder: Path | None = None) -> AnyJob:
     if stored is None or stored.values.get("kind") != job.kind:
         return choose_values(job)
 
+    if isinstance(job, SweepJob) and MODEL_KEY in (stored.values.get("space") or ()):
+        job = cast(AnyJob, job.with_model_sections())
     kept = keep_chosen_values(job, stored)
     if not has_stored_rows(job, kept, stored):
         # A choice may have narrowed what the user wrote, as it does `*.csv`. Such a job has its run's sources only now.

@@ -22,6 +22,7 @@ from lmray.components.tasks.retrieval import Retrieval
 from lmray.config import dump
 from lmray.config.writer import to_inline_yaml
 from lmray.data.chat.reasoning_turns import DisabledReasoningError
+from lmray.data.chat.template import TOOL_CALLS
 from lmray.data.examples import DatasetSplits
 from lmray.data.label_counts import count_labels
 from lmray.data.prompt_completion import apply_plain_template
@@ -32,6 +33,7 @@ from lmray.evaluate.lengths import count_longest_completion
 from lmray.evaluate.retrieval import check_queries
 from lmray.evaluate.task_choice import choose_tasks
 from lmray.inference.engines._native.slot_core import check_layer_types
+from lmray.inference.protocol.tool_formats import get_tool_format
 from lmray.job import FederateJob, Job, SweepJob, TrainJob
 from lmray.job.choices import record_choices
 from lmray.job.hyperparameters import (
@@ -82,6 +84,7 @@ SHORT_TOKENS = 32
 """The length up to which a completion counts as short."""
 MAX_GENERATING_PARAMETERS = 35_000_000_000
 """A larger model does not generate on one GPU of 80 GB."""
+MIN_GRACE_STEPS = 2
 SETUP_KEYS = {"adapter", "adapter.name", "method", "method.name"}
 TUNED_FIELDS = ("train.learning_rate", "train.num_train_epochs", "train.max_steps")
 BATCH_FIELDS = ("train.global_batch_size", "train.gradient_accumulation_steps", "train.per_device_train_batch_size")
@@ -107,6 +110,7 @@ def apply_rule(job: AnyJob, *, only: Collection[str] | None = None) -> AnyJob:
     rule.keep_quantization()
     rule.set_up_model()
     rule.choose_max_length()
+    rule.check_tool_calls()
     rule.choose_packing()
     rule.choose_tasks()
     rule.choose_limits()
@@ -128,6 +132,7 @@ class _Rule:
         self.varied = list(job.space) if isinstance(job, SweepJob) else []
         self.written = list_written_keys(self.job)
         self.only = None if only is None else [key.removeprefix(self.prefix) for key in only]
+        self.is_written_out = self.job.data.is_written_out
         self.lines = list[str]()
         self._prepared: PreparedTraining | None = None
 
@@ -334,6 +339,19 @@ class _Rule:
         self._take({"data.max_length": min(length, room)}, reason)
         if self._stops_at_long_rows:
             self._take({"data.over_long": "error"}, "")
+
+    def check_tool_calls(self) -> None:
+        """Raises ConfigError if the model's template writes the rows' tool calls so that no endpoint parses them."""
+        job = self.job
+        if self.is_written_out or not self._is_open("model.chat_template") or job.method.pooling:
+            return
+        if TOOL_CALLS not in self._examples.features or get_tool_format(self._prepare().tokenizer):
+            return
+
+        key = f"{self.prefix}model.chat_template"
+        found = "its template writes tool calls in a format that lmray's endpoints cannot parse"
+        hint = f"`{key}=chatml` trains a format that they parse; `{key}=null` keeps the model's own, for another server"
+        raise ConfigError(f"model `{job.model.source}`", found, hint=hint)
 
     def _list_other_models(self) -> list[TrainJob]:
         key = self.outer.base_model_key if isinstance(self.outer, SweepJob) else None
@@ -601,7 +619,7 @@ class _Rule:
         self._take({RATE_KEY: chosen.learning_rate}, chosen.reasons["learning_rate"])
 
     def choose_grace_steps(self) -> None:
-        """A long trial is not judged before a quarter of its steps, when it is still in its warmup."""
+        """A trial is first judged after a quarter of its steps, when it has left its warmup."""
         sweep = self.outer
         if not isinstance(sweep, SweepJob) or self.only is not None or not sweep.stops_early:
             return
@@ -609,8 +627,8 @@ class _Rule:
         if varies_steps or "grace_steps" in sweep.scheduler.model_fields_set:
             return
 
-        steps = count_steps(self.job) // 4
-        if steps > sweep.scheduler.grace_steps:
+        steps = max(MIN_GRACE_STEPS, count_steps(self.job) // 4)
+        if steps != sweep.scheduler.grace_steps:
             self.outer = sweep.changed({"scheduler.grace_steps": steps})
             self.lines.append(f"chosen     scheduler.grace_steps: {steps}; a quarter of a trial's steps")
 

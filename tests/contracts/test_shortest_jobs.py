@@ -13,7 +13,6 @@ from lmray.job.stored import write_stored_job
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
-from lmray.sweep.base_models import choose_section
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 from lmray.train.choices import choose_values, complete_job
@@ -34,6 +33,12 @@ THINKING_TEMPLATE = (
     "{% for turn in messages %}{{ '<|im_start|>' + turn.role + '\\n' + turn.content + '<|im_end|>\\n' }}{% endfor %}"
     "{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}"
     "{% if enable_thinking is false %}{{ '<think>\\n\\n</think>\\n\\n' }}{% endif %}{% endif %}"
+)
+ODD_TOOLS_TEMPLATE = (
+    "{% for turn in messages %}{{ '<|im_start|>' + turn.role + '\\n' + turn.content }}"
+    "{% for call in turn.tool_calls or [] %}{{ 'do ' + call.function.name + (call.function.arguments | tojson) }}"
+    "{% endfor %}{{ '<|im_end|>\\n' }}{% endfor %}"
+    "{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"
 )
 PRUNE = {"name": "prune", "multiple_of": 8}
 GRPO = {"name": "grpo", "rewards": ["exact_match"], "max_completion_length": 16}
@@ -249,6 +254,7 @@ def test_a_sweep_gets_its_jobs_values_but_for_what_its_space_decides(make_job):
     sweep = choose_values(SweepJob(name="rates", job=job, space={"adapter.r": [4, 8]}))
     assert sweep.job == choose_values(job)
     assert sweep.scheduler.grace_steps == 30, "a quarter of 121 steps"
+    assert choose_values(SweepJob(name="short", job=job.changed({"train.max_steps": 16}))).scheduler.grace_steps == 4
 
     space = {"train.per_device_train_batch_size": [2, 4], "train.num_train_epochs": [1, 2]}
     sweep = choose_values(SweepJob(name="sizes", job=job, space=space, objectives={"eval.exact_match": "max"}))
@@ -301,7 +307,7 @@ def test_a_step_registers_under_its_jobs_own_name(make_job):
     assert [pipeline.steps[name].job.output.artifact for name in steps] == ["own", "own", "release.unnamed"]
 
 
-def test_a_sweep_stops_where_its_trials_need_different_choices(make_job, tiny_model, tmp_path):
+def test_a_sweep_stops_at_different_rates_and_gives_each_model_what_it_needs(make_job, tiny_model, tmp_path):
     job = make_job(ROWS["1200 sums"])
     adapters = {"adapter": ["lora", "full"]}
     with pytest.raises(ConfigError, match="rates from 2e-05") as caught:
@@ -312,8 +318,24 @@ def test_a_sweep_stops_where_its_trials_need_different_choices(make_job, tiny_mo
     thinker = tiny_model_folder(tmp_path / "thinker")
     (thinker / "chat_template.jinja").write_text(THINKING_TEMPLATE)
     job = make_job(ROWS["30 sums"])
-    with pytest.raises(ConfigError, match="enable_thinking") as caught:
-        choose_values(SweepJob(name="bases", job=job, space={"model.source": [str(tiny_model), str(thinker)]}))
-    section = parse_value(caught.value.hint.split("`")[3], "the hint")
-    assert section == choose_section(choose_values(job), str(thinker))
-    choose_values(SweepJob(name="bases", job=job, space={"model": [str(tiny_model), section]}))
+    sweep = SweepJob(name="bases", job=job, space={"model.source": [str(tiny_model), str(thinker)]})
+    first = complete_job(sweep)
+    assert [one.get("chat_template_kwargs") for one in first.space["model"].choice] == [None, NO_THINKING]
+
+    run_folder(sweep).mkdir(parents=True)
+    write_stored_job(run_folder(sweep), first)
+    assert dump(complete_job(sweep)) == dump(first)
+
+
+def test_tool_calls_that_no_endpoint_parses_stop_the_plan(make_job, tmp_path):
+    model = tiny_model_folder(tmp_path / "model")
+    (model / "chat_template.jinja").write_text(ODD_TOOLS_TEMPLATE)
+    call = {"type": "function", "function": {"name": "book", "arguments": {"room": 1}}}
+    answer = {"role": "assistant", "content": "", "tool_calls": [call]}
+    job = make_job([{"messages": [{"role": "user", "content": f"Room {n}"}, answer]} for n in range(20)], model=model)
+    with pytest.raises(ConfigError, match="cannot parse"):
+        choose_values(job)
+
+    for template, is_warned in (("chatml", False), (None, True)):
+        warnings = make_plan(choose_values(job.changed({"model.chat_template": template}))).warnings
+        assert any("cannot parse" in warning for warning in warnings) == is_warned

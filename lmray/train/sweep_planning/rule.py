@@ -30,6 +30,7 @@ from lmray.job.sweep import (
     RATE_KEY,
     RETENTION_METRIC,
     SIZE_KEY,
+    SOURCE_KEY,
     is_known_at_rungs,
 )
 from lmray.models.loading.load import load_config
@@ -165,14 +166,29 @@ class _SweepRule:
         self.sweep = record_choices(self.sweep, self.sweep.changed(values), [f"chosen     {line}"])
 
     def set_up_models(self) -> None:
-        if self.sweep.base_model_key != MODEL_KEY or self.only is not None:
+        if self.only is not None:
             return
+        if self.sweep.base_model_key == SOURCE_KEY and self._needs_differ():
+            self.sweep = self.sweep.with_model_sections()
+            self._decided += list_written_keys(self.sweep)
+        if self.sweep.base_model_key != MODEL_KEY:
+            return
+
         job = _get_job(self.sweep)
         own = dump(set_up_model(job).model)
         for name, value in dump(job.model).items():
             if own[name] != value:
                 self._take(f"job.model.{name}", own[name], "what the job's own model needs")
         self.sweep = set_up_base_models(self.sweep, job.model)
+
+    def _needs_differ(self) -> bool:
+        """Whether some base models of the space need settings that others do not."""
+        needs = []
+        for values in _list_models(self.sweep):
+            with suppress(LmrayError):  # the sweep's own check says why a model cannot be trained
+                model = set_up_model(with_values(_get_job(self.sweep), values)).model
+                needs.append(dump(model) | {"source": None})
+        return any(one != needs[0] for one in needs)
 
     def choose_space(self) -> None:
         if self.sweep.space:
