@@ -29,7 +29,7 @@ from lmray.data.guess import (
     inspect_source,
     take_sample,
 )
-from lmray.data.guess_decisions import apply_labels, apply_split_labels
+from lmray.data.guess_decisions import apply_labels, apply_split_labels, check_choices
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.preference import Preference
@@ -44,7 +44,7 @@ from lmray.data.retrieval import (
     map_source,
     read_retrieval_examples,
 )
-from lmray.data.roles.marks import is_named_split
+from lmray.data.roles.marks import is_named_split, read_split
 from lmray.data.row_filter import read_value
 from lmray.data.sampling import call_or_sample
 from lmray.data.source_rows import has_split_files, open_rows
@@ -112,6 +112,7 @@ class _DataChooser:
         self.lines_before_split: list[str] | None = None
         """None unless the fraction to hold out was chosen here."""
         self.has_guessed = False
+        self.is_written_out = data.is_written_out
         self.names_split = "eval" in data.model_fields_set and (data.eval is None or bool(data.eval.model_fields_set))
         """Whether the user has said how the rows are split. A doubt about the split is then only a warning."""
 
@@ -219,8 +220,8 @@ class _DataChooser:
         self._describe_mappings(given, train)
         if self.use.kind == "answers" and self.use.follows_marks and not is_labeled and self.data.question is None:
             for index in real:
-                has_mapping = "mapping" in given[index].model_fields_set
-                lines = check_ratings(train[index], index, named, has_mapping=has_mapping)
+                is_settled = "mapping" in given[index].model_fields_set or self.is_written_out
+                lines = check_ratings(train[index], index, named, is_settled=is_settled)
                 self.lines += [self.reword(line, given[index].source) for line in lines]
 
         # A validation source without a mapping inherits the one that was chosen for training.
@@ -251,7 +252,9 @@ class _DataChooser:
         choices = tuple(sorted(find_new_labels(DataSpec(train=tuple(one.source for one in labeled))).counts))
         if len(choices) < 2:
             return labeled, False
-        return [one.with_mapping(one.mapping.model_copy(update={"choices": choices})) for one in labeled], True
+        labeled = [one.with_mapping(one.mapping.model_copy(update={"choices": choices})) for one in labeled]
+        check_choices(labeled[0])
+        return labeled, True
 
     def _inspect(self, source: DataSource) -> GuessedSource:
         """`source` with its written mapping, its known format, one of `self.known`, or a guess."""
@@ -288,8 +291,8 @@ class _DataChooser:
         guessed = inspect_source(
             source.source, takes_images=takes_images, decides=self.use.decides, filter=source.filter, **options
         )
-        if guessed.warning:
-            self.lines.append(f"assumed    {source.source}: {guessed.warning}; a `mapping` names other columns")
+        if guessed.assumption:
+            self.lines.append(f"assumed    {source.source}: {guessed.assumption}; a `mapping` names other columns")
         return guessed
 
     def _describe_mappings(self, given: Sequence[DataSource], train: Sequence[GuessedSource]) -> None:
@@ -431,10 +434,17 @@ def fits_rows(data: DataSpec) -> bool:
 
 
 def _selects_split(source: DataSource) -> bool:
-    """Whether the user has said which splits of `source` are trained: by a filter on their column, or by none."""
-    if source.filter:
-        return any(is_named_split(Column(name, ())) for name in source.filter)
-    return "filter" in source.model_fields_set
+    """Whether the user has said which splits of `source` are trained: by a filter that names a split, or by none. A
+    filter like `{fold: A}` says nothing of a test file."""
+    if not source.filter:
+        return "filter" in source.model_fields_set
+
+    for name, condition in source.filter.items():
+        column = Column(name, ())
+        values = condition if isinstance(condition, tuple) else (condition,)
+        if is_named_split(column) and any(read_split(column, str(value)) for value in values):
+            return True
+    return False
 
 
 def _answers_are_labels(sources: Sequence[GuessedSource]) -> bool:

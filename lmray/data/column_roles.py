@@ -38,7 +38,7 @@ from lmray.data.roles.table import (
 )
 
 PLACEHOLDER = "COLUMN"
-MAX_WARNINGS = 5
+MAX_ASSUMPTIONS = 5
 PLACE_WORDS = "book volume chapter verse line chunk"
 """These say where in a work a text stands."""
 _LOGGED_CALL = re.compile(
@@ -55,7 +55,7 @@ class Guess:
     columns: Sequence[Column] = ()
     doubt: str | None = None
     """Why the user must confirm the mapping before anything is trained."""
-    warning: str | None = None
+    assumption: str | None = None
     """What was assumed without evidence against it."""
     is_detected: bool = False
     """Whether the rows are in a known format, so that a job needs no mapping."""
@@ -68,8 +68,8 @@ def assign_roles(columns: Sequence[Column]) -> Guess:
     table = Table(_unwrap(columns))
     mapping = _find_mapping(table)
     doubt = next(iter(table.doubts), None)
-    warning = "; ".join(table.warnings[:MAX_WARNINGS]) or None
-    return Guess(mapping, columns, doubt=doubt, warning=warning, rivals=[column.name for column in table.rivals])
+    assumption = "; ".join(table.assumptions[:MAX_ASSUMPTIONS]) or None
+    return Guess(mapping, columns, doubt=doubt, assumption=assumption, rivals=[column.name for column in table.rivals])
 
 
 def find_prompt(columns: Sequence[Column]) -> str | None:

@@ -123,7 +123,7 @@ def _guess_format_or_roles(rows: Sequence[DataRow], image: str | None, filtered:
     if context and not _may_mislead(detected, rows, [column for column in columns if column is not context]):
         if context.width > 2 * columns[0].width:
             return replace(guess, doubt=f"`{context.name}` may be part of the input")
-        return replace(known, warning=f"`{context.name}` is left out of the input")
+        return replace(known, assumption=f"`{context.name}` is left out of the input")
     if guess.mapping is None or (isinstance(detected, Messages | Sharegpt) and not find_example(guess.mapping, rows)):
         return known  # reading the rows tells best what is wrong with them
     if isinstance(detected, Columns | Alpaca) and not guess.doubt:
@@ -255,7 +255,7 @@ class GuessedSource:
     mapping: Mapping
     rows: Sequence[DataRow]
     """Its first rows."""
-    warning: str | None = None
+    assumption: str | None = None
     """What the guess has assumed."""
 
     def with_mapping(self, mapping: Mapping) -> GuessedSource:
@@ -290,7 +290,7 @@ def inspect_source(
 
     if image is not None and mapping is None and isinstance(chosen, Text):  # captions
         chosen = Columns(completion=chosen.column)
-        guess = replace(guess, doubt=None, warning=None)
+        guess = replace(guess, doubt=None, assumption=None)
     if guess.doubt is not None:
         hint = "; ".join([*opened.notes, _suggest_mappings(chosen, guess, decides=decides)])
         allowed = "a `prompt`, which may be a list of columns, and a `completion`; `COLUMN.FIELD` is a nested field"
@@ -304,7 +304,7 @@ def inspect_source(
     data_source = DataSource(source=source, mapping=None if is_detected else chosen, **options)
     if filter is not None:  # a written `filter: null` has a meaning of its own
         data_source = data_source.model_copy(update={"filter": filter})
-    return GuessedSource(data_source, chosen, rows, guess.warning)
+    return GuessedSource(data_source, chosen, rows, guess.assumption)
 
 
 def _suggest_mappings(mapping: Mapping, guess: Guess, *, decides: bool) -> str:

@@ -9,12 +9,12 @@ from lmray.config.writer import to_inline_yaml
 from lmray.data.cells import find_turns
 from lmray.data.fields import get_field
 from lmray.data.guess import GuessedSource, UnsureGuessError, find_example, format_option
-from lmray.data.labels import LabelColumn, read_labels
+from lmray.data.labels import PLACEHOLDERS, LabelColumn, read_labels
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
 from lmray.data.question import MAX_CHOICES
 from lmray.data.spec import DataSource
-from lmray.data.spellings import quote_labels
+from lmray.data.spellings import find_alike, fold_label, quote_labels
 from lmray.errors import DataError
 
 
@@ -23,7 +23,7 @@ def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[li
     with a few labels get the mapping `decision`. What the user's own mapping sets is kept.
 
     Raises:
-        DataError: The job decides, and there are more labels than a decision takes, or a label may mean none.
+        DataError: The job decides, and there are more labels than a decision takes, or they have two readings.
     """
     columns = [column for column in map(_find_answer_column, sources) if column is not None]
     if len(columns) < len(sources):
@@ -33,8 +33,6 @@ def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[li
     decides = decides and all(map(_may_decide, sources))
     if decides and labels.num_too_many:
         raise _refuse_many_labels(sources[0], columns[0], labels.num_too_many)
-    if labels.placeholders and (decides or isinstance(sources[0].mapping, Decision)):
-        raise _refuse_placeholders(sources[0], columns[0], labels)
 
     labeled = []
     for source, column in zip(sources, columns, strict=True):
@@ -47,6 +45,8 @@ def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[li
         elif isinstance(mapping, Columns):
             mapping = mapping.model_copy(update={"rename": labels.rename})
         labeled.append(source.with_mapping(mapping))
+    if labels.choices and not labels.are_declared:
+        check_choices(labeled[0])
     return labeled, labels
 
 
@@ -78,24 +78,31 @@ def _refuse_many_labels(source: GuessedSource, column: str, count: int) -> DataE
     return DataError(source.source.source, found, allowed=f"up to {MAX_CHOICES} for a decision", hint=hint)
 
 
-def _refuse_placeholders(source: GuessedSource, column: str, labels: LabelColumn) -> UnsureGuessError:
-    mapping = source.mapping
-    if isinstance(mapping, Decision):
-        own = {name: getattr(mapping, name) for name in mapping.model_fields_set}
-        kept = labels.to_decision(mapping.input, column).model_copy(update=own)
+def check_choices(source: GuessedSource) -> None:
+    """Raises UnsureGuessError if a choice that was found in the rows of `source` may mean no label, or another one."""
+    kept = source.mapping
+    if not isinstance(kept, Decision):
+        return
+
+    rename = kept.rename or {}
+    labels = [choice for choice in kept.choices if isinstance(choice, str) and choice not in rename]
+    if placeholders := [label for label in labels if fold_label(label) in PLACEHOLDERS]:
+        changes = dict.fromkeys(placeholders)
+        found = f"{quote_labels(placeholders)} in column `{kept.label}` may be a label, or mean that a row has none"
+        remedy = "to drop those rows"
+    elif groups := find_alike(labels):
+        changes = {label: group[0] for group in groups for label in group[1:]}
+        found = f"{'; '.join(map(quote_labels, groups))} in column `{kept.label}` may be one label, or several"
+        remedy = "to merge them"
     else:
-        assert isinstance(mapping, Columns)
-        kept = labels.to_decision(mapping.prompt, column)
+        return
 
-    rename = labels.rename or {}
-    spellings = [cell for cell, label in rename.items() if label in labels.placeholders]
-    rename = rename | dict.fromkeys([*labels.placeholders, *spellings])
-    choices = tuple(choice for choice in labels.choices if choice not in labels.placeholders)
-    dropped = kept.model_copy(update={"choices": choices, "rename": rename})
-
-    found = f"{quote_labels(labels.placeholders)} in column `{column}` may be a label, or mean that a row has none"
-    hint = f"to drop those rows, add `{format_option(dropped)}`; to train on them, add `{format_option(kept)}`"
-    return UnsureGuessError(source.source.source, found, hint=hint)
+    # The cells that are spellings of a label follow it.
+    rename = {cell: label and changes.get(label, label) for cell, label in rename.items()}
+    choices = tuple(choice for choice in kept.choices if choice not in changes)
+    changed = kept.model_copy(update={"choices": choices, "rename": rename | changes})
+    hint = f"{remedy}, add `{format_option(changed)}`; to keep the labels as they are, add `{format_option(kept)}`"
+    raise UnsureGuessError(source.source.source, found, hint=hint)
 
 
 def _find_answer_column(source: GuessedSource) -> str | None:

@@ -56,8 +56,8 @@ class LabelColumn:
     """Whether cells hold several labels."""
     num_too_many: int = 0
     """The number of labels, if there are more than a decision takes."""
-    placeholders: tuple[str, ...] = ()
-    """The choices that may as well mean that a row has no label, such as `N/A`."""
+    are_declared: bool = False
+    """Whether the files list their labels, as a `ClassLabel` does."""
     unlabelled: tuple[str, ...] = ()
     """The sources whose validation or test files have no labels."""
 
@@ -152,8 +152,7 @@ def _judge(parts: Sequence[Counter[str]], column: str) -> LabelColumn:
         return LabelColumn(notes=(f"labels     {note}",))
 
     notes = [*_describe_merges(spellings, column), *_describe_missing(counts, rename, column)]
-    placeholders = tuple(label for label in sorted(labels) if fold_label(label) in PLACEHOLDERS)
-    return LabelColumn(_list_choices(labels), rename or None, tuple(notes), placeholders=placeholders)
+    return LabelColumn(_list_choices(labels), rename or None, tuple(notes))
 
 
 def _judge_classes(counts: Counter[str], column: str, declared: Sequence[Sequence[str]]) -> LabelColumn:
@@ -178,7 +177,7 @@ def _judge_classes(counts: Counter[str], column: str, declared: Sequence[Sequenc
     choices = _list_choices(labels) if 2 <= len(labels) <= MAX_CHOICES else ()
     notes += _describe_missing(counts, rename, column)
     num_too_many = len(labels) if len(labels) > MAX_CHOICES else 0
-    return LabelColumn(choices, rename or None, tuple(notes), num_too_many=num_too_many)
+    return LabelColumn(choices, rename or None, tuple(notes), num_too_many=num_too_many, are_declared=True)
 
 
 def _judge_sets(counts: Counter[str], sets: Mapping[str, list[str]], column: str) -> LabelColumn:

@@ -315,6 +315,8 @@ def _count_values(source: DataSource, columns: Sequence[Column]) -> dict[Column,
 def _find_unknown_split(source: DataSource, index: int, counts: dict[Column, Counter[str]]) -> UnsureGuessError | None:
     """The doubt about a column that is called `split` or `fold`, but whose values do not say which rows are trained."""
     for column, values in counts.items():
+        if column.name in (source.filter or ()):
+            continue
         if column.has_word("split fold") and len(values) > 1 and not all(read_split(column, one) for one in values):
             found = f"column `{column.name}` has {quote_labels(sorted(values))}, which name no splits"
             keys = [f"data.train.{index}.filter"]
@@ -412,14 +414,14 @@ def find_ratings(mapping: Mapping, rows: Sequence[DataRow], used: Iterable[str] 
 
 
 def check_ratings(
-    guessed: GuessedSource, index: int, validation: Sequence[DataSource] = (), *, has_mapping: bool
+    guessed: GuessedSource, index: int, validation: Sequence[DataSource] = (), *, is_settled: bool
 ) -> list[str]:
     """Returns a warning if columns rate the written answers of a training source, with a filter to paste.
 
     Args:
         index: The source's position in `data.train`.
         validation: The job's written validation sources. The filter also applies to those that have its column.
-        has_mapping: Whether the user has said which columns count.
+        is_settled: Whether the user has said how the source is read.
 
     Raises:
         UnsureGuessError: In place of the warning, if the user has not said so.
@@ -445,9 +447,9 @@ def check_ratings(
         hint = f"to keep only the good rows, check and add {_format_overrides(keys, {column.name: condition})}"
 
     where = guessed.source.source
-    if has_mapping:
+    if is_settled:
         return [f"warning    {where}: {names} may rate the answers, but every row is trained; {hint}"]
-    hint += f"; to train on every row, name the columns with `{format_option(guessed.mapping)}`"
+    hint += f"; to keep every row, name the columns with `{format_option(guessed.mapping)}`"
     raise UnsureGuessError(where, f"{names} may rate the answers, so some rows may be bad examples", hint=hint)
 
 

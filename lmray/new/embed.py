@@ -12,7 +12,7 @@ from lmray.data.base import Example
 from lmray.data.examples import DatasetSplits
 from lmray.data.guess_retrieval import list_roles
 from lmray.data.mappings.retrieval import Retrieval as RetrievalMapping
-from lmray.data.own_split import OwnSplit, describe_part, find_own_split
+from lmray.data.own_split import OwnSplit, describe_part
 from lmray.data.retrieval import (
     find_retrieval_group,
     get_query,
@@ -29,7 +29,7 @@ from lmray.errors import DataError
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
 from lmray.models.pooling.spec import PoolingSpec, read_pooling_spec, require_pooling_task
-from lmray.new.train import format_source, make_data_spec, render_train_job
+from lmray.new.train import format_source, make_data_spec, names_split, read_own_split, render_train_job
 from lmray.train.planning.data_facts import describe_skipped, describe_unread, make_visible
 
 MAX_SHOWN_DOCUMENTS = 4
@@ -51,7 +51,7 @@ def scaffold_embed_job(
     folder = find_model(model, weights=False).folder
     task = require_pooling_task(folder, model)
     is_reranker = task == "rerank"
-    own = find_own_split([DataSource(source=source, **options) for source in sources], eval)
+    own = read_own_split(sources, eval, overrides, options)
     instruction = _find_instruction(own.train)
     specs = tuple(map_source(spec, used=["prompt"] if instruction else []) for spec in own.train)
     if not is_reranker:
@@ -61,8 +61,11 @@ def scaffold_embed_job(
 
     # Without a mapping, the plan would take short answers for labels, and train decisions.
     section: dict[str, Any] = {"train": [format_source(spec) | _name_format(spec) for spec in specs]}
-    if held_out := _find_validation(data, own, is_named=bool(eval), is_reranker=is_reranker):
+    if held_out := _find_validation(data, own, is_named=bool(eval)):
         section["eval"] = {"sources": held_out}
+    else:
+        _, notes = find_retrieval_group(data.train, is_reranker=is_reranker, must_be_sure=not names_split(overrides))
+        own.notes += notes
     tree = {"name": name, "model": {"source": model}, "data": section, "method": task}
     if instruction and not is_reranker:  # FlagEmbedding gives it only to rerankers that generate
         tree["model"] = {"source": model, "prompts": {"query": instruction}}
@@ -82,7 +85,7 @@ def _name_format(source: DataSource) -> dict[str, None]:
     return {"mapping": None} if source.mapping is None else {}
 
 
-def _find_validation(data: DataSpec, own: OwnSplit, *, is_named: bool, is_reranker: bool) -> list[dict[str, Any]]:
+def _find_validation(data: DataSpec, own: OwnSplit, *, is_named: bool) -> list[dict[str, Any]]:
     """Returns the user's own validation sources, and adds what it found to the notes of `own`. If those rows cannot be
     read, that is an error only where the user named them with `--eval`, which `is_named` says."""
     train = data.train
@@ -97,8 +100,6 @@ def _find_validation(data: DataSpec, own: OwnSplit, *, is_named: bool, is_rerank
             if is_named:
                 raise
             own.notes.append(f"warning    {name}: is not used, since it is unlike the training rows: {error.found}")
-    if not sources:
-        own.notes += find_retrieval_group(train, is_reranker=is_reranker)[1]
     return sources
 
 

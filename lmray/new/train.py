@@ -31,7 +31,9 @@ from lmray.data.images.reader import has_image_processor
 from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.preference import Preference
 from lmray.data.own_split import (
+    OwnSplit,
     check_ratings,
+    describe_as_warning,
     describe_date_notations,
     describe_part,
     find_group,
@@ -151,7 +153,7 @@ def read_draft(
 ) -> DataDraft:
     """Reads `sources` with their labels and their validation rows, which are the same for every model. If the job
     `decides`, a table of labels becomes decisions. The other arguments are those of `scaffold_train_job`."""
-    own = find_own_split([DataSource(source=source, **options) for source in sources], eval)
+    own = read_own_split(sources, eval, overrides, options)
     filters = [override for override in overrides if re.match(r"data\.train\.\d+\.filter[.=]", override)]
     guesses = [
         inspect_source(one.source, takes_images=takes_images, filter=one.filter, **options)
@@ -176,12 +178,10 @@ def read_draft(
     by = None
     if not validation and not any(override.startswith("data.eval.by=") for override in overrides):
         read = [column for one in labeled for column in find_roles(one.mapping, one.rows)]
-        by, group_notes = find_group(specs, read)
+        by, group_notes = find_group(specs, read, must_be_sure=not names_split(overrides))
         own.notes += group_notes
 
-    # An override has answered the notes that suggest it, and may have replaced a mapping.
-    answered = [f"data.train.{index}.filter={{{name}:" for index, one in enumerate(specs) for name in one.filter or ()]
-    own.notes = [note for note in own.notes if not any(key in note for key in answered)]
+    # An override may have replaced a mapping.
     shown = [one.with_mapping(spec.mapping or one.mapping) for one, spec in zip(labeled, specs, strict=True)]
     notes = [*_describe_sources(shown, examples, by), *_describe_example(examples.train[0]), *own.notes]
     notes += [*describe_date_notations([*shown, *candidates]), *describe_skipped(examples)]
@@ -189,10 +189,28 @@ def read_draft(
     if not labels.choices and data.question is None:
         for index, one in enumerate(labeled):
             is_overridden = any(override.startswith(f"data.train.{index}.mapping") for override in overrides)
-            has_mapping = is_overridden or options.get("mapping") is not None
-            notes += check_ratings(replace(one, source=specs[index]), index, validation, has_mapping=has_mapping)
+            is_settled = is_overridden or options.get("mapping") is not None
+            notes += check_ratings(replace(one, source=specs[index]), index, validation, is_settled=is_settled)
 
     return DataDraft(specs, examples, tuple(validation), tuple(notes))
+
+
+def read_own_split(
+    sources: Sequence[str], eval: Sequence[str], overrides: Sequence[str], options: Mapping[str, Any]
+) -> OwnSplit:
+    """`find_own_split` for a new job. Raises the doubt at which its plan would stop, unless `overrides` settle it."""
+    own = find_own_split([DataSource(source=source, **options) for source in sources], eval)
+    keys = [key for override in overrides for key in re.findall(r"^data\.train\.\d+\.filter\b", override)]
+    for doubt in own.doubts:
+        if any(key in (doubt.hint or "") for key in keys):
+            own.notes.remove(describe_as_warning(doubt))
+        elif not names_split(overrides):
+            raise doubt
+    return own
+
+
+def names_split(overrides: Sequence[str]) -> bool:
+    return any(override.startswith(("data.eval.", "data.eval=")) for override in overrides)
 
 
 def find_method(overrides: Sequence[str]) -> Method:
@@ -260,8 +278,8 @@ def _describe_sources(sources: Sequence[GuessedSource], examples: DatasetSplits,
             yield f"column     {role:<12} `{_shorten(column.name)}` ({column.kind})"
         if len(columns) > MAX_SHOWN_COLUMNS:
             yield f"           and {len(columns) - MAX_SHOWN_COLUMNS} more columns"
-        if source.warning:
-            yield f"assumed    {source.warning}; `--mapping` names other columns"
+        if source.assumption:
+            yield f"assumed    {source.assumption}; `--mapping` names other columns"
         yield from _describe_whole_floats(source)
     for note in examples.findings.get("left_out", ()):
         yield f"unused     {note}"

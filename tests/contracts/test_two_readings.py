@@ -8,10 +8,12 @@ import shlex
 import pytest
 
 from lmray.config import Document, with_overrides
+from lmray.config.reader import parse_value
 from lmray.data.examples import read_examples
 from lmray.errors import DataError
 from lmray.job import decode_job, find_job_class
 from lmray.job.choices import choose_rows
+from lmray.new.train import scaffold_train_job
 from lmray.testing.jobs import write_jsonl
 from tests.pooling_models import save_model
 
@@ -32,6 +34,7 @@ TABLES = {
     "answers": [{"text": make_ticket(n), "category": TEAMS[n % 3], "team": ("red", "blue")[n % 2]} for n in NUMBERS],
     "direction": [{"english": make_ticket(n), "french": f"Ma commande {n} est en retard."} for n in NUMBERS],
     "placeholder": [{"text": make_ticket(n), "team": TEAMS[n % 3] if n % 10 else "N/A"} for n in NUMBERS],
+    "alike": [{"text": make_ticket(n), "team": (*TEAMS, "billings")[n % 4]} for n in NUMBERS],
     "split": [make_answer(n) | {"split": "AB"[n % 2]} for n in NUMBERS],
     "groups": [make_answer(n) | {"doc_id": f"d{n % 4}"} for n in NUMBERS],
 }
@@ -76,9 +79,27 @@ def test_either_of_two_labels_is_decided(choose, tiny_model, tmp_path, is_embedd
     assert [job.fits_head for job in jobs] == [is_embedder] * 2
 
 
-def test_a_placeholder_stops_the_next_version_too(choose):
+@pytest.mark.parametrize("rename", ["", ", rename: {Billing: billing}"])
+def test_a_placeholder_stops_the_next_version_too(choose, rename):
     with pytest.raises(DataError, match="N/A"):
-        choose("placeholder", "data.train.0.mapping={name: decision, input: text, label: team}")
+        choose("placeholder", f"data.train.0.mapping={{name: decision, input: text, label: team{rename}}}")
+
+
+def test_labels_that_look_alike_are_merged_or_kept(choose):
+    jobs = paste_remedies(choose, "alike")
+    assert [(len(job.data.question.choices), count_rows(job)) for job in jobs] == [(3, 60), (4, 60)]
+
+
+@pytest.mark.parametrize("table", ["split", "groups"])
+def test_the_generator_writes_no_file_whose_plan_would_stop(tiny_model, tmp_path, table):
+    source = str(write_jsonl(tmp_path / "rows.jsonl", TABLES[table]))
+    with pytest.raises(DataError) as stop:
+        scaffold_train_job([source], model=str(tiny_model), name="own")
+
+    for remedy in re.findall(r"`('?data\.[\w.]+=[^`]*)`", stop.value.hint):
+        scaffold = scaffold_train_job([source], model=str(tiny_model), name="own", overrides=shlex.split(remedy))
+        job = choose_rows(decode_job(Document("job", parse_value(scaffold.text, "job"))))
+        assert not [line for line in (*scaffold.findings, *job.choices.lines) if line.startswith("warning")]
 
 
 def test_a_test_file_settles_a_column_of_folds_and_a_hint_names_the_right_pattern(choose, tmp_path):
@@ -89,6 +110,8 @@ def test_a_test_file_settles_a_column_of_folds_and_a_hint_names_the_right_patter
 
     examples = read_examples(choose("split", f"data={tmp_path}/a/*.jsonl").data)
     assert (len(examples.train), len(examples.eval)) == (40, 20)
+    examples = read_examples(choose("split", f"data={tmp_path}/a/*.jsonl", "data.train.0.filter={split: A}").data)
+    assert (len(examples.train), len(examples.eval)) == (20, 10)
     with pytest.raises(DataError, match=r"data\.train\.1\.filter"):
         choose("split", f"data=[{tmp_path}/a/*.jsonl, {tmp_path}/b/*.jsonl]")
 
@@ -106,11 +129,12 @@ def test_few_groups_stay_together_or_part_and_the_plan_still_chooses_the_fractio
 @pytest.mark.parametrize(
     ("table", "override"),
     [
-        ("ratings", "data.train.0.mapping={prompt: question, completion: answer}"),
+        ("ratings", "'data.train.0.mapping={prompt: question, completion: answer}'"),
+        ("ratings", "data.eval=0.1 data.max_length=128 data.packing=false"),
         ("split", "data.eval=0.1"),
         ("groups", "data.eval=0.1"),
     ],
 )
 def test_a_job_that_has_chosen_a_reading_is_only_warned(choose, table, override):
-    job = choose(table, override)
+    job = choose(table, *shlex.split(override))
     assert count_rows(job) == 60 and any(line.startswith("warning") for line in job.choices.lines)

@@ -213,7 +213,7 @@ def _doubt_direction(table: Table, first: Column, second: Column) -> list[Column
 
 
 def _assume_answer(table: Table, column: Column) -> list[Column]:
-    table.warnings.append(f"no name says which column is the answer, so `{column.name}` is taken for it")
+    table.assumptions.append(f"no name says which column is the answer, so `{column.name}` is taken for it")
     return [column]
 
 
@@ -314,7 +314,7 @@ def _list_labels(table: Table) -> list[Column]:
         table.doubts.append(f"`{label.name}` may be a label by which the rows are sorted")
     elif (is_corpus or len(others) > 2) and not is_final_flag:
         table.doubts.append(f"`{label.name}` may be a label, or may only describe a text")
-    table.warnings.append(f"no name says which column is the answer, so `{label.name}` is taken for it")
+    table.assumptions.append(f"no name says which column is the answer, so `{label.name}` is taken for it")
     return labels
 
 

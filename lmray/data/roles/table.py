@@ -25,7 +25,7 @@ class Table:
         self.columns = columns
         self.free = [column for column in columns if column.cells]
         self.doubts = list[str]()
-        self.warnings = list[str]()
+        self.assumptions = list[str]()
         self.rivals = list[Column]()
         """The columns that may be the answer instead."""
         self.judged = list[Column]()
@@ -37,7 +37,7 @@ class Table:
 
     def leave_out(self, column: Column) -> None:
         self.take(column)
-        self.warnings.append(f"`{column.name}` is left out of the input")
+        self.assumptions.append(f"`{column.name}` is left out of the input")
 
     def take(self, column: Column) -> Column:
         self.free.remove(column)

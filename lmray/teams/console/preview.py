@@ -78,7 +78,7 @@ def preview_file(path: Path, name: str, sheet: str | None = None, **options: Any
         "guess": _fill_form(roles),
         "has_choices": isinstance(mapping, Columns) and mapping.choices is not None,
         "doubt": guess.doubt,
-        "warning": guess.warning if mapping else None,
+        "warning": guess.assumption if mapping else None,
         "example": [[turn["role"], _format_cell(turn["content"] or turn.get("tool_calls"))] for turn in turns],
         "notes": [note.removeprefix(f"{name}: ").rpartition("; ")[0] for note in notes],
     }

@@ -163,8 +163,8 @@ def _guess(
         raise DataError(rows[0].where, describe_doubt(guess), hint=hint)
     if mapping is not guess.mapping or not guess.is_detected:
         note(f"the format is a guess, {describe_columns(mapping, rows[0])}; if it is wrong, {COLUMNS_HINT}")
-    if guess.warning and mapping is guess.mapping:
-        warn(guess.warning)
+    if guess.assumption and mapping is guess.mapping:
+        warn(guess.assumption)
     return mapping
 
 

@@ -234,7 +234,7 @@ def test_a_table_is_read_rightly_or_stops_with_a_mapping_that_works(tmp_path, ta
     examples = [guessed.mapping.to_example(row) for row in guessed.rows]
     check_roles(table, guessed.mapping, guessed.rows)
     if table.header in ASSUMED:
-        assert f"`{ASSUMED[table.header]}`" in guessed.warning
+        assert f"`{ASSUMED[table.header]}`" in guessed.assumption
     assert (examples[0].text is not None) == bool(table.list_marked("~"))
     if examples[0].text is None:
         is_json = table.header.endswith((">output=object", ">entities=entities"))

@@ -149,7 +149,7 @@ def test_a_group_column_needs_enough_groups_that_repeat():
 
 def test_the_warning_of_a_rating_has_an_override_that_works():
     source = write("a.jsonl", correctness=[0, 1, 2, 3, 4] * 2)
-    (warning,) = check_ratings(inspect_source(source), 0, has_mapping=True)
+    (warning,) = check_ratings(inspect_source(source), 0, is_settled=True)
     override = warning.split("'")[1].removeprefix("data.")
     data = with_overrides(Document("data", {"train": [{"source": source}]}), [override]).tree
     assert list_numbers(read(**data).train) == [3, 4, 8, 9]
@@ -226,6 +226,6 @@ def test_the_plan_warns_of_a_split_column_that_only_the_test_rows_have():
 def test_a_filter_names_only_ratings_that_are_known_to_be_good(tmp_path, name, values, advice):
     rows = [{"prompt": f"Why {n}?", "completion": f"As {n}.", name: values[n % len(values)]} for n in range(63)]
     source = inspect_source(str(write_jsonl(tmp_path / "a.jsonl", rows)), mapping=Columns())
-    (warning,) = check_ratings(source, 0, has_mapping=True)
+    (warning,) = check_ratings(source, 0, is_settled=True)
     hint = warning.partition("every row is trained")[2]
     assert all(part in hint for part in advice) and "N/A" not in hint
