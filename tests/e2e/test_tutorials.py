@@ -177,8 +177,9 @@ def test_the_readmes_python_trains_and_promotes_a_model(reader):
     (reader.folder / "program.py").write_text(program, encoding="utf-8")
     reader.run("source .venv/bin/activate\npython docs/tutorials/tickets.py > tickets.csv\n")
 
-    output = reader.run("python program.py\n")
+    reader.run("python program.py > printed.txt\n")  # Triton ends its messages on stderr without a line break
 
+    output = (reader.folder / "printed.txt").read_text(encoding="utf-8")
     (team,) = re.findall(r"^\['(accounts|hardware|network|payroll)'\]$", output, re.MULTILINE)
     assert "production" in reader.run("lmray artifacts list\n")
     if reader.has_real_model:

@@ -149,7 +149,7 @@ def test_a_language_model_that_loses_leads_to_an_embedder_whose_scores_compare(c
     command = format_next_run(result.run, result.details["baselines"]["embedder"])
     assert "method=embed" in Path(result.run, "report.html").read_text(encoding="utf-8")
 
-    suggested = load(*shlex.split(command)[2:])
+    suggested = choose_values(load(*shlex.split(command)[2:]))
     generated = save(cli("new", "train", "tickets.jsonl", "data.eval.split=0.4", "--model", EMBEDDER))
     for name in ("learning_rate", "num_train_epochs", "global_batch_size", "metric_for_best_model", "max_steps"):
         assert getattr(suggested.train, name) == getattr(generated.train, name)

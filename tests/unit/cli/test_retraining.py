@@ -50,7 +50,7 @@ def generated(cli, tiny_model, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_new_rows_and_labels_become_a_version_of_the_same_artifact(cli, generated):
-    assert load(generated).best_metric == "eval.log_loss"
+    assert choose_values(load(generated)).best_metric == "eval.log_loss"
     assert cli("run", generated, *SHORT).code == 0
     registry = Artifacts(open_store())
     first = registry.promote("tickets", "production")
