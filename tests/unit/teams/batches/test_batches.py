@@ -200,6 +200,7 @@ def test_served_versions_and_filters_apply(job, queue, tiny_model, tmp_path):
     register("calls", 1, "production"), register("calls", 2, "staging"), register(tuned.artifact, 3, "production")
     merged = register("whole", 4, "production")
     tree = dump(job) | {"filters": [{"name": "regex", "pattern": "数 1", "on": "prompts"}]}
+    tree["resources"]["gpus_per_worker"] = 0  # a runner would resolve `auto`
     tree["models"][0]["adapters"] = [
         {"artifact": "calls", "stage": "production", "canary": {"share": 0.0}},
         {"artifact": "whole", "stage": "production", "merged": True},
