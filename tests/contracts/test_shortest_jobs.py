@@ -116,7 +116,7 @@ def test_the_shortest_job_gets_the_generated_values(make_job, tiny_model, tmp_pa
     kind, rows, written, values, tasks, others = CASES[case]
     model = save_model(tmp_path / "embedder", "encoder") if kind == "embedder" else tiny_model
     if case == "distill":
-        written = {"method": {"name": "distill", "teacher": {"source": str(tiny_model)}}}
+        written = {"method": {"name": "distill", "teacher": str(tiny_model)}}
     job = choose_values(make_job(ROWS[rows], model=model, **written))
 
     assert read(job, *FIELDS) == values

@@ -8,12 +8,15 @@ from pydantic import Field
 
 from lmray.component_types import ENGINES
 from lmray.config import Component, Config
+from lmray.config.short_forms import ShortForm, ShortSection
 from lmray.inference.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
 
 
-class TeacherSpec(Config):
+class TeacherSpec(ShortSection):
     """A frozen model with the student's vocabulary. The student's `dtype` and `trust_remote_code` apply to it."""
+
+    short_form = ShortForm(string="source", example="`OWNER/NAME`, or `{source: OWNER/NAME, quantization: nf4}`")
 
     source: Annotated[str, MODEL_PATH]
     """Written like `model.source`: a Hub id, a folder, `artifact:NAME` and so on."""
