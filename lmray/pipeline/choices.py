@@ -23,8 +23,8 @@ PRODUCTION_MARGIN = 0.02
 
 
 def with_run_values(job: Job) -> Job:
-    """Returns the job of a finished step. A training gets the values that its plan chose, such as its tasks."""
-    if not isinstance(job, TrainJob | SweepJob):
+    """Returns the job of a finished step. It gets the values that its plan chose, such as its tasks."""
+    if not isinstance(job, TrainJob | SweepJob | EvaluateJob):
         return job
     return keep_chosen_values(job, read_stored_job(pull_run_folder(job)))
 
@@ -86,11 +86,11 @@ def choose_gates(job: Job, metrics: Mapping[str, float], *, replaces_production:
 
 def promotes_to_production(pipeline: PipelineJob, tree: Mapping[str, Any], name: str) -> bool:
     """Whether `pipeline`, whose steps are `tree`, promotes the artifact of step `name` to production. False for a
-    training that leaves the comparison with production to an evaluation."""
+    training that leaves the comparison with production to an evaluation, which names a task with a score."""
     if not isinstance(pipeline.steps[name].job, EvaluateJob):
         for other, step in pipeline.steps.items():
-            is_gated = isinstance(step.job, EvaluateJob) and step.gate
-            if is_gated and artifact_of(tree, other) == artifact_of(tree, name):
+            compares = isinstance(step.job, EvaluateJob) and step.gate and list_task_scores(step.job)
+            if compares and artifact_of(tree, other) == artifact_of(tree, name):
                 return False
 
     for other, step in pipeline.steps.items():

@@ -33,7 +33,7 @@ from lmray.pipeline.gates import check_gates
 from lmray.pipeline.graph import format_graph, render_graph
 from lmray.pipeline.outdated import describe_outdated
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord, read_steps, write_step
-from lmray.pipeline.resolve import download_named_folders, resolve_references, step_job
+from lmray.pipeline.resolve import download_named_folders, prefix_overrides, resolve_references, step_job
 from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
 from lmray.programs import JobRunner
 from lmray.store.metrics.names import METRICS
@@ -242,7 +242,8 @@ class _Pipeline:
         except KeyboardInterrupt:
             return started.finish(STOPPED)
         except Exception as error:
-            return started.finish(FAILED, error=redact_urls(str(error)) or type(error).__name__)
+            message = prefix_overrides(redact_urls(str(error)), step.pipeline, step.name)
+            return started.finish(FAILED, error=message or type(error).__name__)
 
     def _finish(self, name: str, record: StepRecord, *, is_cached: bool = False) -> None:
         """Saves and logs the outcome of a step."""

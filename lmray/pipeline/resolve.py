@@ -34,6 +34,21 @@ def step_job(job: PipelineJob, name: str) -> Job:
     return inner.model_copy(update={"storage": job.storage})
 
 
+def prefix_overrides(text: str, job: PipelineJob, name: str) -> str:
+    """`text`, a message about the job of step `name`, with its overrides as the pipeline's command takes them."""
+    inner = job.steps[name].job
+    if inner is None:
+        return text
+    key = rf"(?:{'|'.join(type(inner).model_fields)})(?:\.\w+)*="
+
+    def prefix(span: re.Match[str]) -> str:
+        if not re.match(f"`'?{key}", span[0]):  # such as a whole command
+            return span[0]
+        return re.sub(rf"(?<=[`' ])(?={key})", f"steps.{name}.job.", span[0])
+
+    return re.sub(r"`[^`]*`", prefix, text)
+
+
 def download_named_folders(job: PipelineJob, config: Config) -> None:
     """Downloads the folders that the unresolved `config` names in other steps' runs, like `${steps.train.run}/adapter`.
     This machine's mirror of a run in a bucket otherwise lacks the weights."""

@@ -504,9 +504,10 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.api.runner.server_checks import describe_later_requests
     from lmray.config import dump
     from lmray.job.graph import find_references
+    from lmray.new.hints import reword_errors
     from lmray.pipeline.gates import check_gates
     from lmray.pipeline.graph import format_graph
-    from lmray.pipeline.resolve import step_job
+    from lmray.pipeline.resolve import prefix_overrides, step_job
 
     steps = dump(job)["steps"]
     check_gates(job, steps, list(steps))
@@ -521,8 +522,17 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
             _check_later_groups(step_job(job, name))
             continue
         resolved = step_job(job, name)
-        report = _check_step(resolved, cluster=cluster)
-        _prefix_limit_hint(report, f"steps.{name}.job")
+        reword = partial(prefix_overrides, job=job, name=name)
+        try:
+            with reword_errors(reword):
+                report = _check_step(resolved, cluster=cluster)
+        except LmrayError as error:
+            error.where = f"step `{name}`: {error.where}"
+            raise
+
+        report.lines = list(map(reword, report.lines))
+        if "warnings" in report.value:
+            report.value["warnings"] = list(map(reword, report.value["warnings"]))
         values[name] = report.value
         lines += ["", f"{name}:", *(f"  {line}" for line in report.lines)]
     return CheckReport({"steps": values}, lines)
@@ -562,7 +572,10 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
     from lmray.job.synthesize import has_server_teacher
 
     try:
-        return CHECKS[job.kind](resume_job(job), cluster=cluster, examples=0)
+        completed = resume_job(job)
+        report = CHECKS[job.kind](completed, cluster=cluster, examples=0)
+        report.lines += completed.choices.lines
+        return report
     except LmrayError as error:
         if not is_run_conflict(error):
             raise
@@ -570,7 +583,9 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
 
     report = CheckReport({}, [])
     if isinstance(job, TrainJob):
-        report = check_train(choose_values(job), cluster=cluster, examples=0, trial=True)
+        chosen = choose_values(job)
+        report = check_train(chosen, cluster=cluster, examples=0, trial=True)
+        report.lines += chosen.choices.lines
     elif has_server_teacher(job):
         report.lines.append(describe_teacher_requests(job))
     report.lines.insert(0, f"repeated   {reason}")

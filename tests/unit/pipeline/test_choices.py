@@ -11,7 +11,7 @@ from lmray.data.examples import read_examples
 from lmray.errors import ConfigError
 from lmray.job import PipelineJob, TrainJob, load
 from lmray.job.step_defaults import get_data_step
-from lmray.pipeline.choices import choose_gates
+from lmray.pipeline.choices import choose_gates, promotes_to_production
 from lmray.pipeline.graph import format_graph
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.storage.store import run_folder
@@ -174,3 +174,10 @@ def test_a_promotion_and_an_export_may_be_only_their_artifact(make):
     assert job.steps["promote"].promote.artifact == job.steps["export"].export.artifact == artifact
     assert list_gated(job) == ["train"]
     assert job.changed({"steps.promote.promote.stage": "staging"}).steps["promote"].promote.artifact == artifact
+
+
+@pytest.mark.parametrize(("tasks", "compares"), [(["exact_match"], False), (["loss"], True), (None, True)])
+def test_a_training_leaves_production_only_to_an_evaluation_with_a_score(make, tasks, compares):
+    evaluation = EVALUATE | {"evaluate": {"tasks": tasks} if tasks else {}}
+    job = make(STEPS | {"evaluate": {"job": evaluation}})
+    assert promotes_to_production(job, dump(job)["steps"], "train") == compares
