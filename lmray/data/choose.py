@@ -68,6 +68,8 @@ class RowUse:
     """Whether it does so even if its columns have the names of a known format."""
     follows_marks: bool = True
     """Whether the rows of `data.train` are trained on or split, so that marked rows must be left out."""
+    trains: bool = True
+    """Whether the rows are trained on, and not only scored or shown to a teacher."""
     splits: bool = False
     """Whether a fraction of the rows is held out if the job names no validation set, and the data marks none."""
     takes_images: Callable[[], bool] = lambda: False
@@ -112,7 +114,7 @@ class _DataChooser:
         self.lines_before_split: list[str] | None = None
         """None unless the fraction to hold out was chosen here."""
         self.has_guessed = False
-        self.is_written_out = data.is_written_out
+        self.is_written_out = data.is_written_out if use.trains else "eval" in data.model_fields_set
         self.names_split = "eval" in data.model_fields_set and (data.eval is None or bool(data.eval.model_fields_set))
         """Whether the user has said how the rows are split. A doubt about the split is then only a warning."""
 

@@ -410,7 +410,8 @@ def find_ratings(mapping: Mapping, rows: Sequence[DataRow], used: Iterable[str] 
         return []
     read = {*find_roles(mapping, rows), *used}
     unread = [column for column in _list_fields(rows) if read.isdisjoint([column.name, *list_parents(column.name)])]
-    return list(filter(is_rating, unread))
+    # Beside a written answer, `label` with 0 and 1 says what it does with false and true.
+    return [one for one in unread if is_rating(one) or (one.name == "label" and set(one.texts) == {"0", "1"})]
 
 
 def check_ratings(

@@ -40,8 +40,9 @@ from lmray.store.storage.store import open_store
 Origins = Mapping[str, Mapping[str, Any]]
 """What each target that lmray has trained records of its data, by the name of its version or folder."""
 MIN_SEEN_FRACTION = 0.2
-"""Data counts as the targets' training data if they were trained on this fraction of it, or if it has this fraction
-of their training rows, as a table that has grown does. A test file may have a few."""
+"""Data counts as the targets' training data if they were trained on this fraction of it. A test file may have a few."""
+MIN_KEPT_FRACTION = 0.5
+"""So does data that has this fraction of their training rows, as a table that has grown does."""
 
 
 def choose_scored_rows(job: EvaluateJob) -> EvaluateJob:
@@ -95,7 +96,13 @@ def _choose_data(job: EvaluateJob, lines: list[str]) -> DataSpec:
     decides = any(task.needs == "decisions" for task in job.evaluate.tasks)
     if job.has_open_tasks and not origins:  # a trained target has its own mapping
         decides = True
-    use = RowUse(kind, decides=decides, takes_images=partial(has_image_model, job, job.storage), follows_marks=False)
+    use = RowUse(
+        kind,
+        decides=decides,
+        takes_images=partial(has_image_model, job, job.storage),
+        follows_marks=False,
+        trains=False,
+    )
     skips_marked_rows = not origins or any(origin.get("skips_marked_rows") for origin in origins.values())
 
     if "eval" not in given.model_fields_set:
@@ -168,7 +175,8 @@ def _is_training_data(job: EvaluateJob, data: DataSpec, origins: Origins) -> boo
     except DataError:  # the evaluation's own reading reports it
         return False
     trained = decode_fingerprints(contents)
-    return find_seen(examples, trained).sum() >= MIN_SEEN_FRACTION * min(len(examples), len(trained))
+    num_seen = find_seen(examples, trained).sum()
+    return num_seen >= min(MIN_SEEN_FRACTION * len(examples), MIN_KEPT_FRACTION * len(trained))
 
 
 def _read_rows(job: EvaluateJob, data: DataSpec) -> DatasetSplits:

@@ -95,8 +95,10 @@ def choose_rows(job: AnyJob, *, splits: bool = True) -> AnyJob:
     given = job
     job, lines = _choose_pooling(job)
     training = job.job if isinstance(job, SweepJob) else job
-    # A federation trains answers as text, and so does the training on a synthesis.
-    use = _describe_training(training, job.storage) if isinstance(training, TrainJob) else RowUse("answers")
+    if isinstance(training, TrainJob):
+        use = _describe_training(training, job.storage)
+    else:  # a federation trains answers as text, and so does the training on a synthesis
+        use = RowUse("answers", trains=isinstance(job, FederateJob))
     chosen, data_lines = choose_data(data, replace(use, splits=splits), key)
     if use.needs_decisions:  # a mapping that is still open is now final, so that the job's own checks see it
         sources = tuple(source.model_copy(update={"mapping": source.mapping}) for source in chosen.train)

@@ -183,7 +183,8 @@ class SweepJob(Job):
 
         tree = dump_written(self)
         entry = tree["space"].pop(SOURCE_KEY)
-        tree["space"][MODEL_KEY] = entry | {"choice": [{"source": source} for source in entry["choice"]]}
+        models = entry | {"choice": [{"source": source} for source in entry["choice"]]}
+        tree["space"] = {MODEL_KEY: models, **tree["space"]}  # first, so that a key within `model` has the last word
         return decode(SweepJob, Document(self.name, tree)).with_choices(self.choices)
 
     @property

@@ -345,13 +345,19 @@ class _Rule:
         job = self.job
         if self.is_written_out or not self._is_open("model.chat_template") or job.method.pooling:
             return
-        if TOOL_CALLS not in self._examples.features or get_tool_format(self._prepare().tokenizer):
+        if TOOL_CALLS not in self._examples.features:
             return
 
         key = f"{self.prefix}model.chat_template"
         found = "its template writes tool calls in a format that lmray's endpoints cannot parse"
         hint = f"`{key}=chatml` trains a format that they parse; `{key}=null` keeps the model's own, for another server"
-        raise ConfigError(f"model `{job.model.source}`", found, hint=hint)
+        for one in self._list_other_models() or [job]:
+            try:
+                tokenizer = prepare_training(one).tokenizer
+            except LmrayError:  # the job's own check says why a model cannot be trained
+                continue
+            if "chat_template" not in one.model.model_fields_set and not get_tool_format(tokenizer):
+                raise ConfigError(f"model `{one.model.source}`", found, hint=hint)
 
     def _list_other_models(self) -> list[TrainJob]:
         key = self.outer.base_model_key if isinstance(self.outer, SweepJob) else None

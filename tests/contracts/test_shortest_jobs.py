@@ -327,7 +327,7 @@ def test_a_sweep_stops_at_different_rates_and_gives_each_model_what_it_needs(mak
     assert dump(complete_job(sweep)) == dump(first)
 
 
-def test_tool_calls_that_no_endpoint_parses_stop_the_plan(make_job, tmp_path):
+def test_tool_calls_that_no_endpoint_parses_stop_the_plan(make_job, tiny_model, tmp_path):
     model = tiny_model_folder(tmp_path / "model")
     (model / "chat_template.jinja").write_text(ODD_TOOLS_TEMPLATE)
     call = {"type": "function", "function": {"name": "book", "arguments": {"room": 1}}}
@@ -335,6 +335,10 @@ def test_tool_calls_that_no_endpoint_parses_stop_the_plan(make_job, tmp_path):
     job = make_job([{"messages": [{"role": "user", "content": f"Room {n}"}, answer]} for n in range(20)], model=model)
     with pytest.raises(ConfigError, match="cannot parse"):
         choose_values(job)
+
+    bases = {"model.source": [str(tiny_model), str(model)]}
+    with pytest.raises(ConfigError, match=r"job\.model\.chat_template=chatml"):
+        choose_values(SweepJob(name="bases", job=job.changed({"model": str(tiny_model)}), space=bases))
 
     for template, is_warned in (("chatml", False), (None, True)):
         warnings = make_plan(choose_values(job.changed({"model.chat_template": template}))).warnings

@@ -141,6 +141,9 @@ def test_a_table_that_has_grown_is_still_split_as_it_was_trained(make_evaluation
     result = run_in_process(make_evaluation(make_sums(600), TUNED, evaluate={"tasks": ["loss"]}))
     assert result.details["seen_rows"] == {"tuned": 0}
 
+    benchmark = choose_scored_rows(make_evaluation(make_sums(600)[45:], TUNED))  # it shares a few of those rows
+    assert benchmark.data.eval.split is None
+
 
 @pytest.mark.integration
 def test_a_batch_of_data_refuses_a_decision_model(tiny_model, tmp_path):

@@ -7,13 +7,16 @@ import shlex
 
 import pytest
 
+import lmray
 from lmray.config import Document, with_overrides
 from lmray.config.reader import parse_value
 from lmray.data.examples import read_examples
 from lmray.errors import DataError
+from lmray.evaluate.row_choice import choose_scored_rows
 from lmray.job import decode_job, find_job_class
 from lmray.job.choices import choose_rows
 from lmray.new.train import scaffold_train_job
+from lmray.store.storage.files import write_json
 from lmray.testing.jobs import write_jsonl
 from tests.pooling_models import save_model
 
@@ -31,6 +34,7 @@ def make_answer(number):
 
 TABLES = {
     "ratings": [make_answer(n) | {"rating": n % 5 + 1} for n in NUMBERS],
+    "verdicts": [{"prompt": make_ticket(n), "completion": f"It left on day {n}.", "label": n % 2} for n in NUMBERS],
     "answers": [{"text": make_ticket(n), "category": TEAMS[n % 3], "team": ("red", "blue")[n % 2]} for n in NUMBERS],
     "direction": [{"english": make_ticket(n), "french": f"Ma commande {n} est en retard."} for n in NUMBERS],
     "placeholder": [{"text": make_ticket(n), "team": TEAMS[n % 3] if n % 10 else "N/A"} for n in NUMBERS],
@@ -66,7 +70,7 @@ def count_rows(job):
 
 
 @pytest.mark.parametrize("in_sweep", [False, True])
-@pytest.mark.parametrize(("table", "num_kept"), [("ratings", 24), ("placeholder", 54), ("split", 30)])
+@pytest.mark.parametrize(("table", "num_kept"), [("ratings", 24), ("verdicts", 30), ("placeholder", 54), ("split", 30)])
 def test_one_remedy_keeps_some_rows_and_the_other_all(choose, table, num_kept, in_sweep):
     assert list(map(count_rows, paste_remedies(choose, table, in_sweep=in_sweep))) == [num_kept, 60]
 
@@ -138,3 +142,26 @@ def test_few_groups_stay_together_or_part_and_the_plan_still_chooses_the_fractio
 def test_a_job_that_has_chosen_a_reading_is_only_warned(choose, table, override):
     job = choose(table, *shlex.split(override))
     assert count_rows(job) == 60 and any(line.startswith("warning") for line in job.choices.lines)
+
+
+@pytest.mark.integration
+def test_a_steps_hint_works_on_its_pipeline(tiny_model, tmp_path):
+    source = str(write_jsonl(tmp_path / "rows.jsonl", TABLES["ratings"]))
+    step = {"job": {"kind": "train", "model": str(tiny_model), "data": source}}
+    write_json(tmp_path / "weekly.yaml", {"kind": "pipeline", "name": "weekly", "steps": {"tune": step}})
+    with pytest.raises(DataError, match="step `tune`") as stop:
+        lmray.check(tmp_path / "weekly.yaml")
+
+    remedies = re.findall(r"`('steps[^`]+)`", stop.value.hint)
+    plans = [str(lmray.check(lmray.load(tmp_path / "weekly.yaml", *shlex.split(one)))) for one in remedies]
+    assert ["fraction of 24 rows" in plan for plan in plans] == [True, False]
+    assert remedies[0] in plans[1], "the warning has the same filter"
+
+
+@pytest.mark.parametrize("kind", ["synthesize", "evaluate"])
+def test_a_job_that_trains_nothing_and_names_its_split_is_only_warned_of_ratings(tiny_model, tmp_path, kind):
+    data = {"train": str(write_jsonl(tmp_path / "rows.jsonl", TABLES["ratings"])), "eval": 0.2}
+    own = {"recipe": "paraphrase"} if kind == "synthesize" else {"targets": [{"label": "base"}]}
+    job = decode_job(Document("job", {"kind": kind, "name": "own", "model": str(tiny_model), "data": data, **own}))
+    job = choose_rows(job) if kind == "synthesize" else choose_scored_rows(job)
+    assert any("may rate" in line for line in job.choices.lines)

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from safetensors.torch import load, load_file, save
 
+from lmray.common.redaction import redact_urls
 from lmray.config import dump
 from lmray.data.choose import RowUse, choose_data
 from lmray.data.spec import DataSpec, EvalData
@@ -23,7 +24,7 @@ from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, TrainRequest
 from lmray.federate.prepare import inspect_site, read_adapted_shapes
 from lmray.federate.site_worker import SiteWorker
 from lmray.job import FederateJob, Site
-from lmray.job.choices import has_image_model
+from lmray.job.choices import has_image_model, log_choices
 from lmray.job.stored import read_stored_job
 from lmray.models.loading.source import find_job_model
 from lmray.models.lora_delta import WEIGHTS, parse_factors
@@ -36,22 +37,23 @@ from lmray.store.storage.store import open_store
 SiteReply = tuple[dict[str, Any], bytes]
 
 
-def _choose_rows(site: Site, job: FederateJob, folder: Path) -> Site:
-    """`site` with the columns that its policy leaves open, and without the rows that are marked as held out. If its
-    first run, which lies in `folder`, has read the data as written, it goes on so. Raises DataError."""
+def _choose_rows(site: Site, job: FederateJob, folder: Path) -> tuple[Site, list[str]]:
+    """Returns `site` with the columns that its policy leaves open, and without the rows that are marked as held out,
+    and the plan's lines. If its first run, in `folder`, read the data as written, it goes on so. Raises DataError."""
     data = DataSpec(train=site.data, eval=EvalData(by=None, stratify=False), bad_rows=job.job.data.bad_rows)
     first = min(folder.glob("from-*"), default=None)
     stored = first and read_stored_job(first)
     if stored and stored.values["data"]["train"] == dump(data)["train"]:
-        return site
+        return site, []
 
     use = RowUse("answers", takes_images=partial(has_image_model, job.job, job.storage))
     try:
-        chosen, _ = choose_data(data, use, "site")
+        chosen, lines = choose_data(data, use, "site")
     except DataError as error:
         error.hint = error.hint and error.hint.replace("site.train.", "site.data.")
         raise
-    return site.model_copy(update={"data": chosen.train})
+    lines = [line.replace("site.train", "site.data") for line in lines]
+    return site.model_copy(update={"data": chosen.train}), lines
 
 
 class SiteHandler:
@@ -62,12 +64,13 @@ class SiteHandler:
         location = open_store(policy.storage).location  # never the store that the job names
         job = job.model_copy(update={"superlink": None, "storage": location})
         place = get_site_place(job, policy.site.name)
-        self.site = _choose_rows(policy.site, job, open_run_storage(job, place).folder)
+        self.site, self._choices = _choose_rows(policy.site, job, open_run_storage(job, place).folder)
         self.job = job.model_copy(update={"sites": (self.site,)})
         self.worker = SiteWorker(place, make_aggregation_mode(job), memory_bytes=self.site.memory_bytes)
 
     def describe(self, request: dict[str, Any], body: bytes) -> SiteReply:
         """The site's capacity and model digest, from which the coordinator plans."""
+        log_choices(list(map(redact_urls, self._choices)))  # the site's own log; the coordinator gets none of it
         machine = with_measured_flops(get_local_machine(), self.job.job.model.dtype, on_gpu=self.site.gpus > 0)
         info = inspect_site(self.job, self.site, [machine])
         return select_description(info, self.job.job), b""
