@@ -59,7 +59,7 @@ def dashboard(shell, monkeypatch):
     shell.env["RAY_TMPDIR"] = state.name
     for name, value in shell.env.items():
         monkeypatch.setenv(name, value)
-    port, cluster = free_port(), Cluster()
+    port, cluster = free_port(), Cluster(enable_token_auth=False)
     try:
         cluster.add_node(**NODE, include_dashboard=True, dashboard_port=port, dashboard_agent_listen_port=free_port())
         # With more memory than the head, this node compares a sweep's winner.
