@@ -21,6 +21,7 @@ import pytest
 import yaml
 from huggingface_hub.constants import HF_HUB_CACHE
 
+from lmray.job import load
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.on_ray.queue_state import SERVE_PATH
 from lmray.store.metrics.events import read_events
@@ -92,13 +93,15 @@ class Day:
         return log
 
     def list_workers(self, prefix):
-        return [json.loads(path.read_text()) for path in self.workers.glob(f"{prefix}*.json")]
+        """In the order of their starts."""
+        paths = sorted(self.workers.glob(f"{prefix}*.json"), key=lambda path: path.stat().st_mtime_ns)
+        return [json.loads(path.read_text()) for path in paths]
 
     def read_file(self, name):
         return yaml.safe_load((self.folder / name).read_text(encoding="utf-8"))
 
     def chat(self):
-        url = f"http://127.0.0.1:{self.read_file('serve.yaml')['http']['port']}"
+        url = f"http://127.0.0.1:{load(self.folder / 'serve.yaml').http.port}"
         return self.run(f'lmray chat {url} "The wifi drops every few minutes." --model router')
 
 
@@ -166,11 +169,12 @@ def check_training(day, command):
     plain_ray = "\n".join(read_cluster_blocks()[1]).replace("http://HOST:8265", day.url)
     output = day.run(f"{plain_ray} resources.workers=8")
     workers = day.list_workers("big")
-    assert count_gpus(workers) == 8 and {worker["cpus"] for worker in workers} == {12}
+    assert count_gpus(workers[:8]) == 8 and {worker["cpus"] for worker in workers} == {12}
+    assert len(workers) == 9 and "its ending keeps 1 worker" in output
     assert "on cuda" in output and "too few" not in output
 
     alone = read_curve(day.local_runs / "router")
-    assert len(alone) == 23 and alone[-1] < alone[0] - 0.05
+    assert len(alone) == 24 and alone[-1] < alone[0] - 0.05
     assert read_curve(day.runs / "big") == pytest.approx(alone, abs=1e-4)
 
     assert "router@" in day.run(command)
@@ -247,8 +251,8 @@ def test_the_real_model_is_as_good_on_two_workers_and_is_served(tmp_path, pytest
         results = [
             json.loads((run / "result.json").read_text()) for run in (day.local_runs / "router", day.runs / "big")
         ]
-        alone, both = (round(20 * result["metrics"]["eval.accuracy"]) for result in results)
-        assert alone >= 18 and abs(both - alone) <= 1, "of 20 validation rows"
+        alone, both = (round(14 * result["metrics"]["eval.accuracy"]) for result in results)
+        assert alone >= 13 and abs(both - alone) <= 1, "of 14 validation rows"
 
         day.await_job(day.submit(serve), until=lambda log: "serving at" in log)
         assert day.chat().split()[-1] == "network"
