@@ -165,9 +165,9 @@ def test_the_summary_follows_the_overrides(tmp_path, tiny_model):
         {"prompt": row["prompt"], "completion": row["response"], "fold": "abc"[n % 3]} for n, row in enumerate(ROWS)
     ]
     sources = [str(write_jsonl(tmp_path / "a.jsonl", rows))]
-    (pasted,) = re.findall(
-        "filter like `([^`]+)`", "".join(scaffold_train_job(sources, model=str(tiny_model), name="a").findings)
-    )
+    with pytest.raises(DataError) as caught:
+        scaffold_train_job(sources, model=str(tiny_model), name="a")
+    (pasted,) = re.findall("filter like `([^`]+)`", caught.value.hint)
     overrides = [*shlex.split(pasted), "data.train.0.mapping={prompt: completion, completion: prompt}"]
     summary = "\n".join(scaffold_train_job(sources, model=str(tiny_model), name="a", overrides=overrides).findings)
     assert "filter like" not in summary

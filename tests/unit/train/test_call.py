@@ -13,7 +13,7 @@ import pytest
 import lmray
 from lmray.cli.chat_backends import open_local_backend
 from lmray.config import Document
-from lmray.errors import ArtifactError
+from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.completions import read_completions
 from lmray.evaluate.prepare import prepare_evaluation
 from lmray.generate.plan import output_folder, plan_generation
@@ -181,7 +181,7 @@ def test_a_corrupt_record_is_not_imported(workspace, run, tmp_path):
     assert "imported" not in workspace.registry.names()
 
 
-def test_a_decision_model_that_is_pruned_on_text_still_decides(workspace, caplog):
+def test_a_decision_model_that_is_pruned_on_text_still_decides(workspace):
     workspace.train("router", mapping={"name": "decision", "label": "team", "choices": ["net", "hr"]})
     method = {"name": "prune", "remaining": 0.75, "multiple_of": 8}
     workspace.train("small-router", mapping="text", model__source="artifact:router", method=method)
@@ -190,8 +190,8 @@ def test_a_decision_model_that_is_pruned_on_text_still_decides(workspace, caplog
     assert (saved.task, saved.call.route, saved.call.labels) == ("decide", "/v1/decisions", ("net", "hr"))
 
     prompts = write_jsonl(workspace.root / "tickets.jsonl", [{"prompt": "ticket"}])
-    plan_generation(tiny_generate_job(workspace.model, prompts, workspace.store, adapter="router"))
-    assert "`router` is a decision model" in caplog.text
+    with pytest.raises(ConfigError, match="`router` is a decision model"):
+        plan_generation(tiny_generate_job(workspace.model, prompts, workspace.store, adapter="router"))
 
 
 def test_python_and_the_chat_supply_the_system_message(workspace, run, monkeypatch):
