@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from lmray.job import SweepJob
+from lmray.job.sweep import RETENTION_METRIC
 from lmray.store.artifacts.artifact import UNQUANTIZED
 from lmray.store.metrics.names import get_metric
 from lmray.sweep.baseline import describe_baseline, describe_gain, find_baseline
 from lmray.sweep.failures import describe_failures, list_failed_regions, list_scored
-from lmray.sweep.forgetting import describe_forgetting
 from lmray.sweep.formatting import format_value
 from lmray.sweep.pareto import get_price, list_contenders, pick_best, sort_by_score
-from lmray.sweep.phases import describe_phases
+from lmray.sweep.phases import describe_phases, find_unpruned_trial, is_pruned
 from lmray.sweep.record import Trial
 from lmray.sweep.sample_search import describe_sample_search, find_sample_winner, list_sample_trials
 from lmray.sweep.staged import SIZE, is_numeric, shift
@@ -181,3 +182,32 @@ def _describe_edges(job: SweepJob, trials: Sequence[Trial], best: Trial) -> str:
     if sentences:
         return " ".join(sentences)
     return f"No value lies at an edge of the {'known part of the ' if regions else ''}search space."
+
+
+# What a sweep's pruned winner has forgotten. The job's own rows, which rank the trials, cannot show that.
+
+
+def describe_forgetting(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> list[str]:
+    """A sentence that compares the winner's loss on general text with the dense model's, or says what is missing for
+    that. Empty if the winner is not pruned. `trials` must come from `compare_trials`."""
+    if not is_pruned(job, winner):
+        return []
+
+    if RETENTION_METRIC not in winner.metrics:
+        settings = f"`extra_metrics: [{RETENTION_METRIC}]`"
+        if all(task.name != "retention" for task in job.job.evaluate.tasks):
+            settings = f"it in `job.evaluate.tasks`, and {settings}"
+        remedy = f"The task `retention` would, as the loss on general text: a new sweep needs {settings}"
+        return [f"Nothing measured what pruning has made trial {winner.id} forget. {remedy}."]
+
+    loss = winner.metrics[RETENTION_METRIC]
+    found = f"Forgetting: on the text of the task `retention`, trial {winner.id} has a loss of {format_value(loss)}"
+    dense = find_unpruned_trial(job, trials, winner)
+    if dense is None or RETENTION_METRIC not in dense.metrics:
+        return [f"{found}. No dense trial has finished to compare it with; `{SIZE}: 1.0` makes one."]
+
+    dense_loss = dense.metrics[RETENTION_METRIC]
+    ratio = f"{math.exp(loss - dense_loss):.3g} times the perplexity"
+    if (interval := get_winner_interval(job, dense, RETENTION_METRIC)) is not None:
+        ratio += f" ({math.exp(interval[0]):.3g} to {math.exp(interval[1]):.3g})"
+    return [f"{found}, against {format_value(dense_loss)} for the dense trial {dense.id}. That is {ratio}."]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -14,9 +16,11 @@ import psutil
 import torch
 
 from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.logs import get_logger
 from lmray.components.tasks.base import Task
 from lmray.config import dump_for_run_key
 from lmray.context import RunContext
+from lmray.data.batching.batch import PackedSequence
 from lmray.data.question import PosedQuestion
 from lmray.errors import CapacityError, ConfigError, LmrayError, OutOfMemoryError
 from lmray.evaluate.completions import sample_evenly
@@ -33,7 +37,7 @@ from lmray.inference.engines._native.loading import load_model_for_engine
 from lmray.job import TrainJob
 from lmray.models.chat import HEAD_FILE
 from lmray.models.layers import find_decoder_layers
-from lmray.models.loading.load import load_empty_model, save_tokenizer
+from lmray.models.loading.load import load_empty_model, read_stop_token_ids, save_tokenizer
 from lmray.models.loading.merge_to_disk import PRUNING_FILE
 from lmray.models.loading.source import open_saved_model
 from lmray.models.pooling.encoder import TextEncoder
@@ -41,6 +45,7 @@ from lmray.models.pooling.head import DecisionHead
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.pooling.spec import read_pooling_spec, save_layout
 from lmray.models.saved import SavedModel
+from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.scheduling.resources.hardware import is_out_of_memory, read_total_memory
 from lmray.store.metrics.names import QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
 from lmray.train import shared
@@ -54,6 +59,7 @@ from lmray.train.out_of_memory import EVALUATING, SAVING, StepOutOfMemoryError, 
 from lmray.train.planning.evaluation import list_unsharded_tasks
 from lmray.train.planning.pooling import HEAD_ROWS, sample_head_rows
 from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.untrained_tokens import teaches_answers
 from lmray.train.quantization import QuantizedResult
 from lmray.train.record import EXAMPLE_LOSSES, FROZEN
 from lmray.train.result_validation import (
@@ -64,11 +70,15 @@ from lmray.train.result_validation import (
     validate_initial_model,
     validate_model,
 )
-from lmray.train.stop_probability import report_stop_probability
 from lmray.train.trained import TrainedModel, must_reload_base
 
 MAX_WEIGHTS_FRACTION = 0.75
 """The share of a device's memory that weights may take in an evaluation that the plan has not counted."""
+
+METRIC = "eval.eos_probability"
+MIN_PROBABILITY = 0.3
+"""Well below 1, because a free answer might rightly go on where its reference ends."""
+logger = get_logger(__name__)
 
 
 class EvaluationStoppedError(Exception):
@@ -551,3 +561,46 @@ def open_result_cache(trainer: FinishedTrainer, label: str, *, is_unquantized: b
     key += make_processor_key(trainer.prepared.tokenizer)
     hint = f"once {path} can be written, the same command resumes"
     return ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))
+
+
+# How surely a tuned model ends its turn, from the forward passes of its validation loss.
+#
+# Greedy decoding hides a model that can hardly stop: its end-of-turn token may be the likeliest at a probability of
+# 0.06.
+
+
+def report_stop_probability(trainer: FinishedTrainer, cache: ResultCache) -> dict[str, float]:
+    """The metric, with a warning if it is low. Empty unless `cache` has the tuned model's losses on chats."""
+    prepared = trainer.prepared
+    last_losses = cache.values.get(LAST_LOSSES)
+    if not last_losses or not teaches_answers(trainer.job, prepared.examples):
+        return {}
+    stop_token_ids = [prepared.tokenizer.eos_token_id, *read_stop_token_ids(prepared.model.folder)]
+    probability = compute_stop_probability(prepared.reference_sequences, last_losses, stop_token_ids)
+    if probability is None:
+        return {}
+
+    if probability < MIN_PROBABILITY:
+        warning = (
+            f"where a validation answer ends, the model ends its turn with a probability of {probability:.2f}, so "
+            "sampled answers may run on: train longer"
+        )
+        if trainer.job.model.chat_template != EOS_TEMPLATE:
+            warning += f", or on a base model set `model.chat_template={EOS_TEMPLATE}`"
+        logger.warning("run `%s`: %s", trainer.job.name, warning)
+        trainer.warnings.append(warning)
+    return {METRIC: probability}
+
+
+def compute_stop_probability(
+    rows: Iterable[PackedSequence], last_losses: Sequence[float], stop_token_ids: Collection[object]
+) -> float | None:
+    """The mean probability of each example's last supervised token, if that is a stop token: a truncated example has
+    none. None without such examples."""
+    examples = (example for row in rows for example in row)
+    probabilities = []
+    for example, loss in zip(examples, last_losses, strict=True):
+        supervised = example.labels[example.labels >= 0]
+        if len(supervised) and int(supervised[-1]) in stop_token_ids:
+            probabilities.append(math.exp(-loss))
+    return fmean(probabilities) if probabilities else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -12,18 +13,24 @@ from typing import Any
 
 from lmray.common.redaction import redact_urls
 from lmray.components.methods.base import list_validation_metrics
+from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.loss import Loss
 from lmray.config import dump, dump_for_run_key
 from lmray.context import Result, RunContext
 from lmray.data.chat.template import SYSTEM
 from lmray.data.fingerprints import encode_fingerprints
 from lmray.errors import ArtifactError
 from lmray.evaluate.baseline_report import Baselines
-from lmray.evaluate.completions import completions_path, save_completions
-from lmray.evaluate.confidence import deltas_json, estimate_interval_from_sums, summarize_uncertainty
-from lmray.evaluate.error_table import ERROR_SHEETS
-from lmray.evaluate.evaluator import TargetResult
+from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
+from lmray.evaluate.confidence import TaskScores, deltas_json, estimate_interval_from_sums, summarize_uncertainty
+from lmray.evaluate.error_ranking import RowValues, average_by_row, rank_rows, save_errors
+from lmray.evaluate.error_table import ERROR_SHEETS, ErrorTable
+from lmray.evaluate.evaluator import EvalData, TargetResult
+from lmray.evaluate.groups import save_group_scores
+from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.evaluate.score_digests import hash_loss, hash_scores
+from lmray.evaluate.scored_rows import list_tokenized_indices
 from lmray.job import TrainJob
 from lmray.job.best_metric import find_task
 from lmray.models.chat import RECORDED_FIELDS
@@ -50,7 +57,6 @@ from lmray.train.final_evaluation import (
 )
 from lmray.train.finished import FinishedTrainer, describe_early_stop
 from lmray.train.frozen_embedder import is_frozen_as_good, keep_frozen_embedder
-from lmray.train.group_scores import save_training_groups
 from lmray.train.interrupts import throttle
 from lmray.train.method_scores import hash_method_score
 from lmray.train.planning.facts import dump_facts
@@ -61,10 +67,14 @@ from lmray.train.reporting.report import write_report
 from lmray.train.result_validation import drops_quantization, is_qlora, must_validate_again
 from lmray.train.trained import TrainedModel
 from lmray.train.validation_digests import hash_validation
-from lmray.train.validation_errors import save_validation_errors
 
 BASE_MODEL_FIELDS = ("source", "revision", "digest", "rope_scaling", "prompts", *RECORDED_FIELDS)
 """The plan's facts about the base model that an artifact records."""
+
+PREFERENCE_METRICS = ("preference_accuracy", "preference_margin")
+REWARD_METRICS = ("greedy_reward", "reward")
+TOLERANCE = 1e-3
+"""How far the mean of the stored values may be from the result's metric, which was summed in another order."""
 
 
 class UnverifiedModelError(ArtifactError):
@@ -479,3 +489,96 @@ def _register(
             asked = make_digest(["ending", dump_for_run_key(job.evaluate)])
             Evaluations(store).add(Evaluation(version.ref, asked, scores, str(run_folder(job)), digests=digests))
     return version
+
+
+# The scores by group of a training run.
+
+
+def save_training_groups(
+    trainer: FinishedTrainer, evaluations: Mapping[str, TargetResult], metrics: Mapping[str, float]
+) -> dict[str, object]:
+    """`save_group_scores` for the final `evaluations` of a run, whose result has `metrics`."""
+    targets: dict[str, TaskScores] = {}
+    if "base" in evaluations:
+        targets["base"] = evaluations["base"].task_scores
+
+    tuned: TaskScores = evaluations["tuned"].task_scores if "tuned" in evaluations else ()
+    if not any(task.needs == "loss" for task, _ in tuned):
+        tuned = [*tuned, *_read_validation_loss(trainer, metrics)]
+    targets["tuned"] = tuned
+    return save_group_scores(trainer.ctx.folder, trainer.job, get_held_out(trainer.prepared), targets)
+
+
+def _read_validation_loss(trainer: FinishedTrainer, metrics: Mapping[str, float]) -> TaskScores:
+    """The rows' losses that the validation has measured, as the task `loss` would give them. Empty if they are not the
+    per-token loss of the result."""
+    job = trainer.job
+    if "eval.loss" not in metrics or not job.has_token_loss or job.method.pooling:
+        return []
+    values_N2 = read_example_values(trainer.ctx.folder, "eval.loss")
+    if values_N2 is None:
+        return []
+
+    total, num_tokens = values_N2.sum(0)
+    if not math.isclose(total / max(num_tokens, 1), metrics["eval.loss"], rel_tol=1e-3, abs_tol=1e-6):
+        return []
+    return [(Loss(), [ScoredExample("", "", {}, statistics=tuple(row)) for row in values_N2.tolist()])]
+
+
+# The table of a training run's validation rows, worst first: from its tasks, or else from its last validation.
+
+
+def save_validation_errors(
+    trainer: FinishedTrainer, evaluations: Mapping[str, TargetResult], metrics: Mapping[str, float]
+) -> dict[str, str]:
+    """Writes the table of the tuned model, and returns the name of its CSV file by label. A failure becomes a warning.
+
+    A sweep's trial has no report and so no table. Neither has a federation's site, whose rows stay where they are.
+    """
+    job = trainer.job
+    if not trainer.ctx.has_report:
+        return {}
+    if job.method.pooling and not job.fits_head:  # its scores depend on the other rows
+        return {}
+    rank = partial(_rank_validation_rows, trainer, evaluations.get("tuned", TargetResult({}, ())), metrics)
+    return save_errors(rank, trainer.ctx.folder, "tuned", trainer.warnings)
+
+
+def _rank_validation_rows(
+    trainer: FinishedTrainer, result: TargetResult, metrics: Mapping[str, float]
+) -> ErrorTable | None:
+    job = trainer.job
+    prepared = trainer.prepared
+    values = {}
+    # The tasks may have scored a selection of the rows, and an embedder's loss depends on the other rows.
+    if prepared.scored_examples is prepared.examples.eval and not job.method.pooling:
+        values = _read_validation_values(trainer, metrics)
+
+    headline = choose_headline_metric(metrics, job.train.metric_for_best_model)
+    preferred = headline and headline.removeprefix("eval.")
+    return rank_rows(result, get_held_out(prepared), job.evaluate, values=values, preferred=preferred)
+
+
+def _read_validation_values(trainer: FinishedTrainer, metrics: Mapping[str, float]) -> RowValues:
+    """The scores that the method's validation has given to each row."""
+    job = trainer.job
+    prepared = trainer.prepared
+    examples = prepared.examples.eval
+    if job.method.rollout_config is not None:
+        indices_by_name = dict.fromkeys(REWARD_METRICS, sample_evenly(range(len(examples)), job.evaluate.max_examples))
+    else:
+        indices = list_tokenized_indices(EvalData(examples, prepared.eval_sequences)) or []
+        indices_by_name = {"loss": indices}
+        indices_by_name |= dict.fromkeys(PREFERENCE_METRICS, indices[::2])  # the two sides of a pair have one value
+
+    values = {}
+    for name, indices in indices_by_name.items():
+        sums_N2 = read_example_values(trainer.ctx.folder, f"eval.{name}")
+        if sums_N2 is None or len(sums_N2) != len(indices) or f"eval.{name}" not in metrics:
+            continue
+
+        # The stored values may be of another model than the result, such as the model before its quantization.
+        total, count = sums_N2.sum(axis=0).tolist()
+        if count and math.isclose(total / count, metrics[f"eval.{name}"], rel_tol=TOLERANCE, abs_tol=1e-6):
+            values[name] = average_by_row(indices, sums_N2.tolist())
+    return values

@@ -19,14 +19,15 @@ from lmray.data.chat.control_tokens import find_prompt_block
 from lmray.data.chat.template import Messages, render
 from lmray.data.chat.tool_calls import order_results, read_tools
 from lmray.data.filters.base import TextFilter
+from lmray.data.question import format_choice
 from lmray.data.reasoning import FINAL_HEADER, ChannelStream, ReasoningStream, has_channels
 from lmray.data.response_template import ResponseStream
 from lmray.data.responses import encode_answer_opening, find_response_problem, get_response_format
+from lmray.data.tokenization.decisions import DecisionPrompt
 from lmray.errors import LmrayError
 from lmray.inference.engines.base import Request
 from lmray.inference.protocol.completion import CompletionBuilder, DelayedStops, Delta, TokenizedPrompt
 from lmray.inference.protocol.decider import Decider
-from lmray.inference.protocol.decision_chat import LabelBuilder, list_unused_fields, make_decision_request
 from lmray.inference.protocol.failures import RequestError, make_too_long_error
 from lmray.inference.protocol.json_text import map_json_values
 from lmray.inference.protocol.messages import remove_marks
@@ -45,6 +46,10 @@ MAX_LOGPROBS_PER_RESPONSE = 2**20
 """Maximum log-probabilities per response (tokens times entries per token), to bound the gateway's memory."""
 _RESERVED = {"messages", "conversations", *inspect.signature(PreTrainedTokenizerBase.apply_chat_template).parameters}
 """Chat template arguments that clients may not set."""
+
+_KEPT_FIELDS = ("model", "n", "stream", "stream_options", "prompt_cache_key", "session_id", "cache_salt")
+_HARMLESS_FIELDS = ("messages", "max_tokens", "max_completion_tokens", "response_format")
+"""The reply satisfies these fields, or the request is refused. A label counts as one token."""
 
 
 @dataclass(frozen=True)
@@ -557,3 +562,59 @@ def _chat_chunk(
     finish_reason: str | None = None,
 ) -> Choice:
     return {"index": index, "delta": delta, "logprobs": logprobs, "finish_reason": finish_reason}
+
+
+# A chat with a decision model: the last message is the input of its trained question, and the reply is the label.
+
+
+def make_decision_request(request: ChatRequest, prompt: DecisionPrompt | Decider) -> ChatRequest:
+    """The request for the likeliest code after the last message. Raises RequestError if no label answers `request`."""
+    found = f"`{request.model}` is a decision model, which answers a user's text with a label"
+    if request.messages[-1].role != "user" or request.image_sources:
+        raise RequestError("messages", found, allowed="text only, with a last message of the role `user`")
+    if request.response_format.type != "text":
+        raise RequestError("response_format", found, hint="remove it")
+    if request.call_mode == "required":
+        raise RequestError("tool_choice", found, hint="remove it")
+    if request.logprobs:
+        raise RequestError("logprobs", found, hint="`/v1/decisions` returns the probability of each label")
+
+    kept = {name: getattr(request, name) for name in _KEPT_FIELDS}
+    return ChatRequest.model_construct(
+        **kept,
+        messages=request.messages[-1:],
+        temperature=0.0,
+        max_completion_tokens=1,
+        allowed_token_ids=list(prompt.token_ids),
+    )
+
+
+def list_unused_fields(request: ChatRequest) -> list[str]:
+    """The fields of `request` that have no effect on a decision."""
+    sent = request.model_fields_set.intersection(ChatRequest.model_fields)
+    unused = sorted(name for name in sent.difference(_KEPT_FIELDS, _HARMLESS_FIELDS) if getattr(request, name))
+    earlier = [f"messages.{index}" for index in range(len(request.messages) - 1)]
+    return [*request.ignored_fields(), *unused, *earlier]
+
+
+class LabelBuilder(CompletionBuilder):
+    """Turns the one token of a decision into the label that the token stands for."""
+
+    def __init__(
+        self, tokenizer: PreTrainedTokenizerBase, prompt: DecisionPrompt | Decider, filters: Sequence[TextFilter]
+    ):
+        super().__init__(tokenizer, filters=filters)
+        self._prompt = prompt
+        self._label: str | None = None
+
+    def _decode(self, token_ids: Sequence[int], finish_reason: str | None) -> tuple[str, str, str | None]:
+        codes = self._prompt.token_ids
+        if token_ids and token_ids[0] in codes:
+            self._label = format_choice(self._prompt.question.choices[codes.index(token_ids[0])])
+        if finish_reason is None:  # an engine may end the completion with an event of its own
+            return "", "", None
+
+        if self._label is None:
+            hint = "serve it with the engine `native` or `vllm`"
+            raise LmrayError("the decision model", "its engine has ignored `allowed_token_ids`", hint=hint)
+        return "", self._label, "stop"

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import tempfile
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, LmrayError
+from lmray.models.call import ModelCall
+from lmray.models.chat import CALL_FILE, DECISION_FILE
 from lmray.models.exporting.adapter_base import find_base_config, name_base
 from lmray.models.exporting.base_files import restore_base_files
 from lmray.models.exporting.compressed_tensors import copy_metadata
@@ -19,14 +22,13 @@ from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapte
 from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, TENSOR_TYPES, check_architecture, write_gguf
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program
 from lmray.models.exporting.modelfile import MODELFILE, render_modelfile
-from lmray.models.exporting.system_message import remove_system_message, report_system_message
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.progress import track_writing
-from lmray.models.loading.source import ARTIFACT_PREFIX, find_base, open_saved_model
+from lmray.models.loading.source import ARTIFACT_PREFIX, find_base, find_model, open_saved_model
 from lmray.models.pooling.spec import save_prompts
-from lmray.models.saved import SavedBase, SavedModel, copy_call_files
+from lmray.models.saved import CHAT_SETTINGS_FILE, SavedBase, SavedModel, copy_call_files
 from lmray.store.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.store.storage.files import move_folder, write_json
@@ -39,6 +41,12 @@ QUANTIZED_TYPES = ("q8_0", *K_QUANT_TYPES)
 FIDELITY_FILE = "quantization.json"
 REFUSED_HINT = "choose another scheme; `--no-compare` writes this one as it is"
 logger = get_logger(__name__)
+
+PROMPT_FILES = (
+    "**/*.jinja", "chat_template.json", "tokenizer_config.json", CHAT_SETTINGS_FILE, DECISION_FILE, MODELFILE,
+)  # fmt: skip
+"""The other files that hold parts of prompts. The chat template in a GGUF file also lies beside it."""
+FLAG = "--with-system-message"
 
 
 def export(
@@ -245,3 +253,64 @@ def _write_gguf(
     )
     write_json(target / FIDELITY_FILE, {"type": type, **asdict(fidelity)})
     return fidelity
+
+
+# The recorded system message in an export. It may be confidential, so it is either pointed out or left out.
+
+
+def report_system_message(folder: Path) -> None:
+    """Names the files of the export in `folder` that hold its system message, if it has one."""
+    call = ModelCall.from_folder(folder)
+    if call is not None and call.system_message:
+        names = [CALL_FILE, *_list_files_with(call.system_message, folder)]
+        logger.info("note: the export holds the model's system message, in %s", ", ".join(names))
+
+
+def remove_system_message(folder: Path, saved: SavedModel) -> None:
+    """Takes the system message out of the call in `folder`, which then says that requests bring their own.
+
+    Raises:
+        ArtifactError: The message was also put into a file that the model needs, such as its chat template.
+    """
+    call = ModelCall.from_folder(folder)
+    if call is None or not call.system_message:
+        return
+    names = _list_files_with(call.system_message, folder)
+    if names and _is_in_base_model(call.system_message, saved):
+        logger.warning("the system message stays in %s, as the base model's own template has it", ", ".join(names))
+    elif names:
+        found = f"its system message cannot be left out, because it is also in {', '.join(names)}"
+        raise ArtifactError(str(saved), found, hint=f"add `{FLAG}` if it may be published")
+
+    replace(call, system_message=None, row_parts=("system", *call.row_parts)).save(folder)
+    logger.info("note: the model's system message is left out, so its users must send it; `%s` includes it", FLAG)
+
+
+def _is_in_base_model(message: str, saved: SavedModel) -> bool:
+    """Whether the base model came with `message`, as many do with "You are a helpful assistant." An artifact does not
+    count, since an earlier job may have put the message there."""
+    source = saved.base.source
+    if source is None or source.startswith(ARTIFACT_PREFIX):
+        return False
+    try:
+        base = find_model(source, saved.base.revision, storage=saved.storage, weights=False)
+    except LmrayError:  # the push is then refused, which is the safe side
+        return False
+    return bool(_list_files_with(message, base.folder))
+
+
+def _list_files_with(message: str, folder: Path) -> list[str]:
+    # A template may have the message as a string literal, and a JSON file escapes that template once more.
+    spellings = {message, repr(message)[1:-1], message.replace("'", "\\'")}
+    for _ in range(2):
+        for text in list(spellings):
+            spellings.add(json.dumps(text)[1:-1])
+            spellings.add(json.dumps(text, ensure_ascii=False)[1:-1])
+
+    names = []
+    for pattern in PROMPT_FILES:
+        for path in sorted(folder.glob(pattern)):
+            content = path.read_bytes()
+            if any(text.encode() in content for text in spellings):
+                names.append(str(path.relative_to(folder)))
+    return names

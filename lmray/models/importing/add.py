@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import math
 import re
+import shutil
 import tempfile
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -12,23 +15,29 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
+from peft import PeftConfig, get_peft_model
 from safetensors import safe_open
+from safetensors.torch import load_file
 from torch import nn
 
 from lmray.config import dump
+from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.models.call import ModelCall
 from lmray.models.chat import ChatSettings
+from lmray.models.experts import find_expert_layers
 from lmray.models.importing.adapter import ExternalAdapter, read_adapter_config
 from lmray.models.importing.base import find_adapter_base, find_named_base, list_known_bases
-from lmray.models.importing.experts import stack_expert_factors
 from lmray.models.importing.folder import FolderContent, ImportRequest, find_content, list_source_files
 from lmray.models.importing.wrappers import check_model_is_unwrapped, unwrap_adapter
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation
 from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer
-from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.models.loading.source import ResolvedModel, check_readable, find_model
+from lmray.models.lora_delta import CONFIG, WEIGHTS
+from lmray.models.peft_internals import convert_keys
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.head import DecisionHead
 from lmray.models.pooling.layout import MODULES, list_module_files
@@ -36,11 +45,13 @@ from lmray.models.pooling.spec import PoolingTask, check_merged, find_pooling_ta
 from lmray.models.registration import NOT_COMPARED, Candidate, register_model
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
+from lmray.models.tensors import save_tensors
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.storage.bucket_store import is_bucket_url
+from lmray.store.storage.files import build_once, folder_digests, sha256_json, write_json
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 CheckServed = Callable[[Path, nn.Module], object]
 _TEMPLATE_FILE = "chat_template.jinja"
@@ -49,6 +60,10 @@ _PROBE_CONVERSATIONS = (
     [{"role": "user", "content": "one"}, {"role": "assistant", "content": "two"}, {"role": "user", "content": "three"}],
     [{"role": "system", "content": "zero"}, {"role": "user", "content": "one"}],
 )
+
+VERSION = "stacked-1"
+"""Cache subfolder; bump the number when the content of entries changes."""
+_PER_EXPERT = re.compile(r"\.experts\.\d+\.\w+\.lora_")
 
 
 @dataclass(frozen=True)
@@ -268,3 +283,46 @@ def _render_probes(tokenizer: PreTrainedTokenizerBase, template: object) -> list
             return None
 
     return [render(conversation) for conversation in _PROBE_CONVERSATIONS]
+
+
+# Converts an adapter with factors for each expert, as `transformers` 4 saved it, to PEFT's stacked layout.
+
+
+def stack_expert_factors(adapter: Path, base: Path) -> Path:
+    """A folder with the adapter in the layout of the model in `base`; usually `adapter` itself. Raises ArtifactError
+    if PEFT cannot convert it."""
+    check_readable(adapter / WEIGHTS)
+    with safe_open(adapter / WEIGHTS, framework="pt") as file:
+        if not any(map(_PER_EXPERT.search, file.keys())):
+            return adapter
+    model = load_empty_model(base)
+    if not any(layer.weights for layer in find_expert_layers(model)):
+        return adapter
+
+    def write(folder: Path) -> None:
+        try:
+            config, tensors = _convert(adapter, model)
+        except (ValueError, TypeError, LookupError, RuntimeError) as error:
+            found = f"has factors for single experts that `peft` cannot stack: {str(error).splitlines()[0][:300]}"
+            raise ArtifactError(f"adapter in {adapter}", found, hint="merge it, and add the full model") from None
+        ignore = shutil.ignore_patterns(CONFIG, WEIGHTS)
+        shutil.copytree(adapter, folder, dirs_exist_ok=True, copy_function=shutil.copyfile, ignore=ignore)
+        save_tensors(tensors, folder / WEIGHTS)
+        write_json(folder / CONFIG, config)
+
+    key = sha256_json([folder_digests(adapter), (base / "config.json").read_text(encoding="utf-8")])
+    return build_once(cache_root() / "adapters" / VERSION / key, write)
+
+
+def _convert(adapter: Path, model: PreTrainedModel) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+    """The config and the weights, as PEFT converts them on loading."""
+    with warnings.catch_warnings(action="ignore"), torch.device("meta"):
+        attached: Any = get_peft_model(model, PeftConfig.from_pretrained(str(adapter)))
+    config = attached.active_peft_config
+    tensors = convert_keys(attached, config, load_file(adapter / WEIGHTS))
+    fields = {
+        name: getattr(config, name) for name in ("target_modules", "target_parameters", "rank_pattern", "alpha_pattern")
+    }
+    fields = {name: sorted(value) if isinstance(value, set) else value for name, value in fields.items()}
+    saved = json.loads((adapter / CONFIG).read_bytes())
+    return saved | fields, {name: tensor.contiguous() for name, tensor in tensors.items()}

@@ -4,7 +4,7 @@ Three kinds of process take part. The driver, which calls `train`, starts Ray Tr
 the workers, each of which runs `_worker`, and restarts them after a node's preemption or to resize their group. After a
 failure, the driver starts a new controller. The run folder alone holds the state to resume from. Ctrl-C asks the
 workers to save and exit; a second one kills them. On a cluster, a run of several workers starts a second, smaller group
-for its ending; see `narrowing`.
+for its ending; see `narrow_after_handover`.
 """
 
 from __future__ import annotations
@@ -31,18 +31,20 @@ from lmray.job import Resources, TrainJob
 from lmray.job.ending import narrow_to_ending
 from lmray.launcher.failures import find_lmray_error, is_retryable, keep_traceback
 from lmray.launcher.preamble import TrainPreamble, lock_run
+from lmray.launcher.records import decode_record
 from lmray.launcher.retries import Ending, FailureCounts, decide_restart
 from lmray.launcher.supervisor import STOPPING_MESSAGE
 from lmray.on_ray.cluster import connect_ray
+from lmray.on_ray.cluster_state import RECORD_FILE
 from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.job_leases import count_scoring_progress, offer_workers
+from lmray.on_ray.markers import JobMarkers, find_driver_markers
 from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
 from lmray.on_ray.private import make_trainer
 from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.train.context import RayContext
-from lmray.on_ray.train.narrowing import find_own_markers, narrow_after_handover, publish_workers
 from lmray.on_ray.train.out_of_memory import AbortOnOom, LogFailures
 from lmray.on_ray.train.rendezvous import RendezvousConfig, finish_imports
 from lmray.on_ray.train.rollout_workers import RolloutClient, start_rollout_workers
@@ -478,3 +480,41 @@ def _explain_error(error: Exception, job: TrainJob) -> Exception:
         first_line = str(error).strip().partition("\n")[0][:200]
         return RemoteError(f"run {job.name}", f"lost its controller: {first_line}", hint=hint)
     return error
+
+
+# How a run gives back the workers that its ending does not use.
+#
+# Ray cannot shrink a placement group, so all workers exit once the model is saved, and the driver starts a smaller
+# group. A marker tells the queue how many workers the job still needs, and so the job keeps its place.
+
+
+def find_own_markers(*, is_trial: bool) -> JobMarkers | None:
+    """The markers of this driver's submission, which do nothing if the job was not submitted. None if the training is
+    only a part of its submission: the later work of a pipeline or a sweep needs the whole request."""
+    if is_trial:
+        return None
+    markers = find_driver_markers()
+    if markers.folder is None:
+        return markers
+
+    try:
+        record = decode_record((markers.folder / RECORD_FILE.format(markers.id)).read_bytes())
+    except OSError:
+        return None
+    return markers if record is not None and record.kind == "train" else None
+
+
+def narrow_after_handover(job: TrainJob) -> TrainJob | None:
+    """`job` with only the workers that go on after a handover. None if a handover would free no worker, or if the
+    ending has too little to do to be worth the start of another group."""
+    registers = job.output is not None and job.output.registry
+    if not (job.evaluate.tasks or job.quantize or registers):
+        return None
+
+    narrowed = narrow_to_ending(job, "whole")  # the shards score their tasks before the handover
+    return narrowed if to_request(narrowed.resources) != to_request(job.resources) else None
+
+
+def publish_workers(markers: JobMarkers, narrowed: TrainJob | None) -> None:
+    """Tells the queue that the submission needs only the workers of `narrowed`, or with None all that it asked for."""
+    markers.set_workers(None if narrowed is None else to_request(narrowed.resources).workers)

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import faulthandler
 import json
 import re
+import signal
+import threading
+import time
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from lmray.errors import LmrayError, RemoteError
+import psutil
+
+from lmray.common.units import human_bytes, human_seconds
+from lmray.errors import CapacityError, LmrayError, RemoteError
+from lmray.launcher.signals import handle_signals
 from lmray.preflight import FindMachines, check_training
+from lmray.store.metrics.polling import polling
 from lmray.store.storage.store import open_store
 from lmray.teams.fine_tuning.record import FineTuningRecord, JobError, Validation
 from lmray.teams.programs.inputs import JobInputs
-from lmray.teams.programs.limits import limit_resources
 
 if TYPE_CHECKING:
     from lmray.job import TrainJob
@@ -30,6 +38,11 @@ HIDDEN_LABELS = ("machines", "disk")
 """Labels of the check's lines that describe the server, and are not shown to a client."""
 LABEL_WIDTH = 11
 """The column at which the text of a check's line starts."""
+
+MAX_MEMORY_FRACTION = 0.5
+"""The memory limit, as a fraction of the machine's memory. Files that are mapped, such as weights, do not count."""
+POLL_S = 0.25
+GRACE_S = 60.0
 
 
 def validate(
@@ -108,3 +121,38 @@ def _read_held_out(job: TrainJob, inputs: JobInputs) -> Iterator[dict[str, Any]]
                 "tools": example.tools,
                 "expected": example.completion,
             }
+
+
+# Limits on the time and the memory of a validation, so that one team's file cannot hold up or end the others' work.
+
+
+@contextmanager
+def limit_resources(timeout_s: float) -> Iterator[None]:
+    """Raises CapacityError in the block once it exceeds a limit; for the main thread of a process of its own. If the
+    block does not give way within GRACE_S of its time, the process ends."""
+    max_bytes = MAX_MEMORY_FRACTION * psutil.virtual_memory().total
+    deadline = time.monotonic() + timeout_s
+    main_thread = threading.get_ident()
+    is_active = True
+
+    def find_excess() -> str | None:
+        memory: Any = psutil.Process().memory_info()
+        if memory.rss - memory.shared > max_bytes:
+            return f"needs more than {human_bytes(int(max_bytes))} of memory"
+        return f"takes longer than {human_seconds(timeout_s)}" if time.monotonic() > deadline else None
+
+    def interrupt(*_: object) -> None:
+        if is_active and (excess := find_excess()) is not None:
+            raise CapacityError("checking the files", excess, hint="upload fewer or shorter rows")
+
+    def poll() -> None:
+        if is_active and find_excess() is not None:
+            signal.pthread_kill(main_thread, signal.SIGUSR2)
+
+    faulthandler.dump_traceback_later(timeout_s + GRACE_S, exit=True)
+    with handle_signals({signal.SIGUSR2: interrupt}), polling(poll, interval_s=POLL_S, name="lmray-limits"):
+        try:
+            yield
+        finally:
+            is_active = False
+            faulthandler.cancel_dump_traceback_later()

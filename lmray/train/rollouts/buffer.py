@@ -13,15 +13,19 @@ Shapes: P prompts, K completions per prompt, A = P K, T tokens of the longest co
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+import numpy as np
 import torch
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save
 
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.common.logs import get_logger
@@ -29,10 +33,12 @@ from lmray.data.base import Example
 from lmray.data.batching.batch import Batch, PackedSequence
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.data.caching.examples import deduplicate
-from lmray.data.chat.contents import get_digest
+from lmray.data.chat.contents import get_digest, list_images
+from lmray.data.tokenization.table import IGNORED, TokenizedExample
 from lmray.errors import ConfigError
-from lmray.evaluate.completions import sample_evenly
+from lmray.evaluate.completions import CompletionRecord, sample_evenly
 from lmray.evaluate.thumbnails import save_thumbnails
+from lmray.inference.episodes.episode import Episode, Row
 from lmray.job import TrainJob
 from lmray.store.storage.files import sha256_json, write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
@@ -43,8 +49,6 @@ from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import ROUNDS
 from lmray.train.reporting.report import MAX_SHOWN_PROMPTS
 from lmray.train.rollouts.collector import RolloutCollector, Rollouts
-from lmray.train.rollouts.round_files import describe_round, encode_round, read_round
-from lmray.train.rollouts.rows import make_rows
 
 NUM_EVAL_GENERATIONS = 4
 """Completions sampled per held-out prompt."""
@@ -53,6 +57,9 @@ MAX_SAVE_DELAY_STEPS = 10
 ROUND_LABEL = "round {}"  # it seeds the sampling: keep it
 logger = get_logger(__name__)
 Rows = list[PackedSequence]
+
+EPISODES = "episodes"
+"""The tensor with the bytes of their JSON; a file's metadata would be too small for it."""
 
 
 @dataclass(frozen=True)
@@ -333,3 +340,134 @@ def _measure_mismatch(rollouts: Rollouts, advantages_A: torch.Tensor, old_AT: to
         "train.sampling_logp_difference": float(differences.mean()),
         "train.sampling_logp_difference_max": float(differences.max()),
     }
+
+
+# Turns rollouts into training rows, in which only sampled tokens are supervised.
+#
+# Shapes: A completions, grouped by prompt; T tokens of the longest.
+
+
+def make_rows(
+    prompts: Sequence[Example],
+    rollouts: Rollouts,
+    advantages_A: torch.Tensor,
+    old_AT: torch.Tensor | None,
+    *,
+    encode_prompt: Callable[[Example], Sequence[int]],
+) -> dict[int, list[PackedSequence]]:
+    """The rows of each completion with a non-zero advantage, by its index: one, unless it is an episode that forked."""
+    size = len(advantages_A) // len(prompts)
+    by_completion: dict[int, list[PackedSequence]] = {}
+    for index in advantages_A.nonzero()[:, 0].tolist():
+        example = prompts[index // size]
+        length = int(rollouts.lengths_A[index])
+        if rollouts.episodes:
+            rows = rollouts.episodes[index].rows
+        else:
+            ids = [*encode_prompt(example), *rollouts.ids_AT[index, :length].tolist()]
+            rows = [Row(ids, [(len(ids) - length, len(ids))])]
+
+        by_completion[index] = []
+        start = 0
+        for row in rows:
+            end = start + sum(last - first for first, last in row.spans)
+            extras = {"advantage": _to_array(float(advantages_A[index]))}
+            extras["sampler_logprobs"] = rollouts.logprobs_AT[index, start:end].numpy()
+            if old_AT is not None:
+                extras["old_logprobs"] = old_AT[index, start:end].numpy()
+            if rollouts.episodes:
+                extras["episode_length"] = _to_array(length)
+                extras["is_fork"] = _to_array(start > 0)
+            by_completion[index].append((_to_example(row, example, extras),))
+            start = end
+    return by_completion
+
+
+def _to_array(value: float) -> np.ndarray:
+    return np.array([value], dtype=np.float32)
+
+
+def _to_example(row: Row, example: Example, extras: dict[str, np.ndarray]) -> TokenizedExample:
+    input_ids = np.array(row.ids)
+    labels = np.full_like(input_ids, IGNORED)
+    for start, end in row.spans:
+        labels[start:end] = input_ids[start:end]
+    return TokenizedExample(input_ids, labels, example.where, extras=extras, images=list_images(example.prompt))
+
+
+# The two files of a rollout round: tensors for a resumed run, and JSON lines for people.
+#
+# Shapes: A completions, grouped by prompt; T tokens of the longest.
+
+
+def encode_round(rollouts: Rollouts, old_AT: torch.Tensor | None, staleness: int, *, digest: str) -> bytes:
+    """The content of the file that `read_round` reads. `digest` is that of the round's prompts."""
+    names = [item.name for item in fields(rollouts) if item.name != EPISODES]
+    tensors = {name: getattr(rollouts, name).contiguous() for name in names}
+    if old_AT is not None:
+        tensors["old_AT"] = old_AT
+    if staleness:
+        tensors["staleness"] = torch.tensor(staleness)
+    if rollouts.episodes:
+        content = json.dumps([episode.to_json() for episode in rollouts.episodes])
+        tensors[EPISODES] = torch.frombuffer(bytearray(content.encode()), dtype=torch.uint8)
+    return save(tensors, metadata={"asked": digest})
+
+
+def read_round(path: Path, digest: str) -> tuple[Rollouts, torch.Tensor | None, int] | None:
+    """The rollouts, old log-probabilities and staleness at `path`; None if it is missing, corrupt, or for other
+    prompts."""
+    try:
+        with safe_open(path, framework="pt") as file:
+            if (file.metadata() or {}).get("asked") != digest:
+                return None
+            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+        stored = json.loads(tensors.pop(EPISODES).numpy().tobytes()) if EPISODES in tensors else []
+    except (OSError, ValueError, SafetensorError):
+        return None
+
+    old_AT = tensors.pop("old_AT", None)
+    staleness = int(tensors.pop("staleness", 0))
+    return Rollouts(**tensors, episodes=tuple(map(Episode.from_json, stored))), old_AT, staleness
+
+
+def describe_round(
+    prompts: Sequence[Example], rollouts: Rollouts, advantages_A: torch.Tensor, collector: RolloutCollector
+) -> Iterator[dict[str, Any]]:
+    """A line for each prompt, with each completion's text, rewards and advantage. A missing reward is null."""
+    config = collector.config
+    names = [reward.name for reward in config.rewards]
+    if config.episodes and config.episodes.environment:
+        names.append("environment")
+    rewards = rollouts.rewards(config).tolist()
+
+    for number, example in enumerate(prompts):
+        indices = range(number * config.num_generations, (number + 1) * config.num_generations)
+        completions = []
+        for index, text in zip(indices, _list_texts(example, rollouts, indices, collector), strict=True):
+            completion: dict[str, Any] = {"answer": text}
+            if names:
+                completion["reward"] = _replace_nan(rewards[index])
+            if len(names) > 1:
+                scores = map(_replace_nan, rollouts.scores_AR[index].tolist())
+                completion["rewards"] = dict(zip(names, scores, strict=False))  # tools alone leave a column empty
+            completion["learned"] = round(float(advantages_A[index]), 4)
+            completions.append(completion)
+
+        shown = CompletionRecord.from_example(example)
+        images = {"images": shown.images} if shown.images else {}
+        yield {"question": shown.prompt, **images, "expected": shown.expected, "answers": completions}
+
+
+def _list_texts(example: Example, rollouts: Rollouts, indices: range, collector: RolloutCollector) -> list[str]:
+    if rollouts.episodes:
+        return [rollouts.episodes[index].format_transcript() for index in indices]
+    group = []
+    for index in indices:
+        ids = rollouts.ids_AT[index, : int(rollouts.lengths_A[index])].tolist()
+        group.append((ids, bool(rollouts.finished_A[index])))
+    return collector.decode_group(example, group)
+
+
+def _replace_nan(value: float) -> float | None:
+    return None if math.isnan(value) else value

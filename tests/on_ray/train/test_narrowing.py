@@ -18,7 +18,7 @@ from lmray.launcher.state import JobRecord
 from lmray.on_ray.cluster_state import RECORD_FILE
 from lmray.on_ray.markers import JobMarkers, MarkerListing
 from lmray.on_ray.train import driver
-from lmray.on_ray.train.narrowing import narrow_after_handover
+from lmray.on_ray.train.driver import narrow_after_handover
 from lmray.on_ray.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
 from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job

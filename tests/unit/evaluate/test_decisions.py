@@ -16,9 +16,9 @@ from lmray.data.mappings.decision import Decision as DecisionMapping
 from lmray.data.question import PosedQuestion, get_fold
 from lmray.errors import DataError, DivergenceError
 from lmray.evaluate.completions import CompletionRecord, completions_path, read_completions, save_completions
-from lmray.evaluate.decision_report import describe_threshold, list_coverage, render_decisions
 from lmray.evaluate.decisions import calibrate, fit_temperature
 from lmray.evaluate.evaluator import check_tasks
+from lmray.evaluate.page import describe_threshold, list_coverage, render_decisions
 from lmray.testing.contracts import EXAMPLE
 
 LABELS = ("a", "b", "c")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from lmray.api.runner.checks import check_serve
 from lmray.config import dump
-from lmray.inference.engines._vllm.compile_cache import prepare_compile_cache
 from lmray.inference.engines._vllm.defaults import GIB, list_open_fields
+from lmray.inference.engines._vllm.launch import prepare_compile_cache
 from lmray.job import ServeJob
 from lmray.scheduling.resources.hardware import Machine
 from lmray.serve.fleet.rolling_update import EndpointState

@@ -8,8 +8,7 @@ import re
 import pytest
 
 from lmray.store.storage.store import run_folder
-from lmray.sweep.answer import list_findings
-from lmray.sweep.forgetting import describe_forgetting
+from lmray.sweep.answer import describe_forgetting, list_findings
 from lmray.sweep.record import Trial, read_trials
 from tests.support.sweeps import SerialEngine
 

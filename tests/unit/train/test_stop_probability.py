@@ -14,7 +14,7 @@ from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.evaluate.loss import distributed_example_losses, example_losses
 from lmray.models.loading.load import load_model
 from lmray.testing.jobs import run_here, tiny_job
-from lmray.train import stop_probability
+from lmray.train import final_evaluation
 from lmray.train.planning.prepare import prepare_training
 
 
@@ -24,8 +24,8 @@ def make_example(*ids: int) -> TokenizedExample:
 
 def test_truncated_examples_do_not_count():
     rows = [(make_example(7, 2), make_example(2, 7)), (make_example(2),)]
-    assert stop_probability.compute_stop_probability(rows, [math.log(2), 9.0, 0.0], [2]) == pytest.approx(0.75)
-    assert stop_probability.compute_stop_probability(rows, [0.0] * 3, [3]) is None
+    assert final_evaluation.compute_stop_probability(rows, [math.log(2), 9.0, 0.0], [2]) == pytest.approx(0.75)
+    assert final_evaluation.compute_stop_probability(rows, [0.0] * 3, [3]) is None
 
 
 def test_ranks_share_the_last_losses(tiny_model):

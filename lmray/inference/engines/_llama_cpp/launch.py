@@ -7,20 +7,37 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 import torch
+from gguf import GGUFWriter
 
+from lmray.common.logs import get_logger
+from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, ConfigError
-from lmray.inference.engines._llama_cpp.model_file import build_model_file
 from lmray.inference.engines._llama_cpp.start import LlamaLaunch
+from lmray.inference.engines._llama_cpp.vocabulary import get_character
 from lmray.inference.engines.base import Capabilities, check_length, get_model_folder, get_vocab_size
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.gguf_adapter import convert_adapter, describe_gguf_base
-from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_rope, find_shape_problem, get_context_length
+from lmray.models.exporting.gguf_writer import (
+    K_QUANT_TYPES,
+    check_rope,
+    find_shape_problem,
+    get_context_length,
+    write_weights,
+)
 from lmray.models.exporting.llama_cpp import QUANTIZE, SERVER, find_program
+from lmray.models.loading.hub_models import fetch_weights
+from lmray.models.loading.source import find_model
+from lmray.store.storage.files import build_once, sha256_file, sha256_json
 
 if TYPE_CHECKING:
     from lmray.models.types import HFModel
 
 _NATIVE_HINT = "use `engine: {name: native}`"
+
+CACHE_FOLDER = "gguf-1"
+"""Bump the number when the conversion changes."""
+FILE_NAME = "model.gguf"
+logger = get_logger(__name__)
 
 
 class LlamaCppOptions(Protocol):
@@ -108,3 +125,31 @@ def _list_options(engine: LlamaCppOptions, threads: int) -> list[str]:
     if not torch.cuda.device_count():
         options += ["--device", "none", "--fit", "off"]  # Vulkan would find GPUs that Ray gave to others
     return [*options, *engine.arguments]
+
+
+# The GGUF file of the base model that `llama-server` runs, built once per machine.
+#
+# The engine exchanges token ids with the server, so the file has a placeholder vocabulary: one character per token, and
+# no special tokens. With the real one, the server would drop tokens that end inside a UTF-8 character from its stream,
+# and stop at tokens whose text it takes for an end. It also lets any tokenizer through, and makes a set of allowed
+# tokens a character class of a grammar.
+
+
+def build_model_file(folder: Path, type: str, *, programs: str | None = None) -> Path:
+    """The cached GGUF file of the model in `folder`, with matrices of `type`. Concurrent callers build it once. Raises
+    as `write_weights`."""
+    digest = sha256_json(
+        [find_model(str(fetch_weights(folder).absolute())).digest, sha256_file(folder / "config.json")]
+    )
+
+    def build(target: Path) -> None:
+        logger.info("converting %s to GGUF (%s) for llama.cpp", folder, type)
+        target.mkdir()
+        write_weights(folder, target / FILE_NAME, type=type, add_metadata=_add_vocabulary, programs=programs)
+
+    return build_once(cache_root() / "models" / CACHE_FOLDER / f"{digest[:32]}-{type}", build) / FILE_NAME
+
+
+def _add_vocabulary(writer: GGUFWriter, vocab_size: int) -> None:
+    writer.add_tokenizer_model("rwkv")  # the one kind with literal token texts and without default special tokens
+    writer.add_token_list([get_character(token_id) for token_id in range(vocab_size)])

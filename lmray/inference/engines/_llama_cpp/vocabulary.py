@@ -1,4 +1,4 @@
-"""The placeholder vocabulary of the server's model, which `lmray.inference.engines._llama_cpp.model_file` explains."""
+"""The placeholder vocabulary of the server's model, which `lmray.inference.engines._llama_cpp.launch` explains."""
 
 FIRST_CHARACTER = 0x10000
 """Token 0. A million code points follow it, without surrogates or characters that a grammar must escape."""

@@ -7,6 +7,7 @@ import math
 import os
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,7 +15,9 @@ from typing import TYPE_CHECKING
 import psutil
 import torch
 
+from lmray.config.places import cache_root
 from lmray.errors import ConfigError
+from lmray.inference.engines._footprint import count_cache_bytes, count_stored_bytes
 from lmray.inference.engines._images import ImageTokens
 from lmray.inference.engines._remote.adapters import check_applied, list_adapted_modules
 from lmray.inference.engines._remote.completions import TokenIdCodec
@@ -27,14 +30,13 @@ from lmray.inference.engines._vllm.arguments import (
     has_option,
     read_sizes,
 )
-from lmray.inference.engines._vllm.compile_cache import prepare_compile_cache
 from lmray.inference.engines._vllm.engine import CpuEngine, CpuLoraEngine, VllmEngine, VllmPoolingEngine
 from lmray.inference.engines._vllm.installation import Installation, find_installation
-from lmray.inference.engines._vllm.memory import list_memory_options
 from lmray.inference.engines._vllm.start import VllmLaunch
 from lmray.inference.engines._vllm.support import Support, TargetSupport
 from lmray.inference.engines.base import (
     LOOPBACK,
+    MAX_GPU_UTILIZATION,
     Capabilities,
     Placement,
     check_length,
@@ -49,6 +51,8 @@ from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.pooling.layout import MODULES, list_modules
 from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_pooling_spec
+from lmray.store.storage.cache_use import mark_in_use
+from lmray.store.storage.files import sha256_json
 
 if TYPE_CHECKING:
     from lmray.inference.engines._vllm.options import VllmOptions
@@ -65,6 +69,17 @@ _STACKED_EXPERTS = ("gpt_oss", "qwen3_5_moe", "qwen3_vl_moe", "gemma4")
 """Model types for which vLLM reads PEFT's LoRA on stacked experts without `--enable-mixed-moe-lora-format`."""
 _POOLING_TYPES: dict[tuple[str, ...], str] = {("cls",): "CLS", ("mean",): "MEAN", ("lasttoken",): "LAST"}
 """vLLM's name for each pooling that it has. For any other it would silently take one of these."""
+
+FOLDER = "vllm"
+FLASHINFER_KERNELS = "~/.cache/flashinfer/cubins"
+"""Where FlashInfer keeps downloaded kernels, unless its workspace is moved."""
+
+UTILIZATION = "--gpu-memory-utilization"
+CACHE_BYTES = "--kv-cache-memory-bytes"
+BLOCK_TOKENS = 128
+"""vLLM allocates the KV cache in blocks of up to this many tokens."""
+OVERHEAD_BYTES = 3 * 2**30
+"""Room for activations, CUDA graphs and adapters. If less is free, vLLM measures them and sizes its cache itself."""
 
 
 def check(
@@ -265,3 +280,83 @@ def _has_nvcc(variables: Mapping[str, str]) -> bool:
     home = variables.get("CUDA_HOME") or variables.get("CUDA_PATH")
     folders = [f"{home}/bin"] if home else [variables["PATH"], "/usr/local/cuda/bin"]
     return shutil.which("nvcc", path=os.pathsep.join(folders)) is not None
+
+
+# Keeps what vLLM compiles in lmray's cache, where later replicas find it: on the node, or on all that share it.
+#
+# vLLM's own key has the model's path and the sizes, which lmray keeps the same from start to start. It leaves out the
+# socket, ports, addresses and memory limit, which differ.
+
+
+def prepare_compile_cache(model_folder: str, device: str | None) -> dict[str, str]:
+    """Creates the folders, and returns their variables, except those that the user has set or whose folder is
+    read-only."""
+    # Nodes that share the cache may have different processors, which not every compiler's key has.
+    if torch.cuda.device_count():
+        processor = torch.cuda.get_device_name(device)
+    else:
+        processor = torch.backends.cpu.get_cpu_capability()
+    graphs = cache_root() / FOLDER / sha256_json([processor, model_folder])
+    kernels = cache_root() / FOLDER / sha256_json([processor])  # other models use them too
+
+    folders = {
+        "VLLM_CACHE_ROOT": graphs,
+        "TORCHINDUCTOR_CACHE_DIR": kernels / "inductor",  # for what is compiled outside the model's graph
+        "TRITON_CACHE_DIR": kernels / "triton",
+    }
+    if not os.path.isdir(os.path.expanduser(FLASHINFER_KERNELS)):
+        folders["FLASHINFER_WORKSPACE_BASE"] = kernels
+    mark_in_use(graphs)
+    mark_in_use(kernels)
+    return _create_folders({name: folder for name, folder in folders.items() if not _is_set_by_user(name)})
+
+
+def _is_set_by_user(name: str) -> bool:
+    value = os.environ.get(name, "")
+    return bool(value) and "/torchinductor_" not in value  # PyTorch writes its temporary default into the environment
+
+
+def _create_folders(folders: Mapping[str, Path]) -> dict[str, str]:
+    variables = {}
+    for name, folder in folders.items():
+        with suppress(OSError):
+            folder.mkdir(parents=True, exist_ok=True)
+        if os.access(folder, os.W_OK):
+            variables[name] = str(folder.absolute())
+    return variables
+
+
+# vLLM's memory limit. Without one it takes nearly all of a GPU, or of a node's RAM.
+
+
+def list_memory_options(
+    engine: VllmOptions, model: HFModel, parallelism: Parallelism, placement: Placement
+) -> list[str]:
+    """The options for the `Vllm` config `engine`. Whole reserved GPUs are filled, for the prefix cache. Elsewhere the
+    KV cache is the plan's: `max_batch_size` sequences of `max_length` tokens, or as much of that as is free."""
+    if has_option(engine.arguments, UTILIZATION, CACHE_BYTES):
+        return []
+    if placement.num_gpus >= 1:
+        return [UTILIZATION, str(MAX_GPU_UTILIZATION)]
+    weights, cache = _count_device_bytes(engine, model, parallelism)
+    if not torch.cuda.device_count():
+        spare = psutil.virtual_memory().available // parallelism.num_devices - weights
+        return [CACHE_BYTES, str(min(cache, max(spare // 2, cache // engine.max_batch_size)))]
+    torch.cuda.empty_cache()
+    free, total = torch.cuda.mem_get_info(placement.device)
+    limit = MAX_GPU_UTILIZATION * min(free, total * (placement.num_gpus or 1))
+    if weights + cache + OVERHEAD_BYTES > limit:
+        return [UTILIZATION, f"{limit / total:.4f}"]
+    # With a size for the cache, vLLM reads the fraction only to check that this much is free.
+    return [CACHE_BYTES, str(cache), UTILIZATION, f"{(weights + cache + OVERHEAD_BYTES) / total:.4f}"]
+
+
+def _count_device_bytes(engine: VllmOptions, model: HFModel, parallelism: Parallelism) -> tuple[int, int]:
+    """One device's part of the weights and of a full KV cache."""
+    config = model.config.get_text_config()
+    weights = count_stored_bytes(get_model_folder(model), model.config) or sum(one.nbytes for one in model.parameters())
+    num_tokens = math.ceil(engine.max_length / BLOCK_TOKENS) * BLOCK_TOKENS
+    num_seqs = engine.max_batch_size + 1  # vLLM keeps a block for itself, and pads recurrent states
+    cache = num_seqs * count_cache_bytes(config, num_tokens, model.dtype.itemsize)
+    heads = getattr(config, "num_key_value_heads", None) or parallelism.tensor  # further devices replicate them
+    return weights // parallelism.num_shards, cache // (parallelism.pipeline * min(parallelism.tensor, heads))

@@ -13,8 +13,7 @@ import pytest
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.inference.engines._remote import server as server_module
-from lmray.inference.engines._remote.proxies import find_proxy
-from lmray.inference.engines._remote.server import ServerAddress, ServerClient
+from lmray.inference.engines._remote.server import ServerAddress, ServerClient, find_proxy
 
 HEAD = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
 EVENTS = (b'data: {"choices": [{"text": "\\ud83d"}]}\n\n', b"data: [DONE]\n\n")

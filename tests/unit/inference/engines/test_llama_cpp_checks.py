@@ -18,7 +18,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, Qwen2Config, Qwen2ForCausa
 from lmray.api.runner.checks import find_machines
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.inference.engines._footprint import estimate_footprint
-from lmray.inference.engines._llama_cpp import model_file
+from lmray.inference.engines._llama_cpp import launch
 from lmray.inference.engines._llama_cpp.completions import make_mask_grammar
 from lmray.inference.engines._remote.slots import SlotScheduler
 from lmray.inference.engines.llama_cpp import LlamaCpp
@@ -107,16 +107,16 @@ def test_model_is_converted_once_per_weights_config_and_type(model_folder, tmp_p
         if len(written) == 1:
             raise OSError("disk full")
 
-    monkeypatch.setattr(model_file, "write_weights", write)
+    monkeypatch.setattr(launch, "write_weights", write)
     with pytest.raises(OSError, match="disk full"):
-        model_file.build_model_file(model_folder, "q8_0")
+        launch.build_model_file(model_folder, "q8_0")
     copy = shutil.copytree(model_folder, tmp_path / "copy")
     with ThreadPoolExecutor(4) as pool:
-        (file,) = set(pool.map(model_file.build_model_file, [model_folder, copy] * 2, ["q8_0"] * 4))
+        (file,) = set(pool.map(launch.build_model_file, [model_folder, copy] * 2, ["q8_0"] * 4))
     assert len(written) == 2
     (copy / "config.json").write_text(json.dumps(json.loads((copy / "config.json").read_text()) | {"rms_norm_eps": 1}))
     others = ((model_folder, "f32"), (copy, "q8_0"), (tiny_model_folder(tmp_path / "other", seed=1), "q8_0"))
-    assert len({file, *(model_file.build_model_file(*other) for other in others)}) == 4
+    assert len({file, *(launch.build_model_file(*other) for other in others)}) == 4
 
 
 def test_footprint_is_that_of_the_gguf_file(model_folder, empty):

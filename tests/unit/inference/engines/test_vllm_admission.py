@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 
-from lmray.inference.engines._vllm.admission import LoraAdmission
+from lmray.inference.engines._vllm.engine import LoraAdmission
 
 
 class Traffic:

@@ -10,8 +10,8 @@ import torch
 from transformers import AutoModelForCausalLM, LlamaConfig, Qwen3NextConfig
 
 from lmray.config.places import cache_root
-from lmray.inference.engines._vllm.compile_cache import prepare_compile_cache
 from lmray.inference.engines._vllm.defaults import GIB, Gpu, choose_defaults, choose_lora_rank
+from lmray.inference.engines._vllm.launch import prepare_compile_cache
 from lmray.inference.engines.vllm import Vllm
 from lmray.store.storage.cache_use import list_in_use
 

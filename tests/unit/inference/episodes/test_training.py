@@ -21,7 +21,7 @@ from lmray.sweep.record import read_trials
 from lmray.sweep.uncertainty import compare_trials
 from lmray.testing.jobs import curve, run_here
 from lmray.train.planning.plan import make_plan
-from lmray.train.rollouts import rows
+from lmray.train.rollouts import buffer
 from tests.rollout_workers import LocalRolloutWorker
 from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
@@ -47,7 +47,7 @@ def fork_every_turn(self, prompt_ids, sampled_ids):
 
 @pytest.mark.parametrize("masked", [None, "first", "last"])
 def test_the_drawer_task_is_learned_only_if_both_turns_train(job, tmp_path, monkeypatch, record_property, masked):
-    make_rows = rows.make_rows
+    make_rows = buffer.make_rows
 
     def mask_turn(*arguments, **options):
         by_episode = make_rows(*arguments, **options)

@@ -14,8 +14,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.loading import weight_files
 from lmray.models.loading.load import load_config, load_model, make_model
-from lmray.models.loading.sharded_load import DeferredModel, find_full_load_reason
-from lmray.models.loading.sharded_nf4 import ShardedNf4Linear
+from lmray.models.loading.sharded_load import DeferredModel, ShardedNf4Linear, find_full_load_reason
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.rope import RopeScaling
 from lmray.store.storage.files import folder_digests

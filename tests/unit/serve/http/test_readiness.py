@@ -11,7 +11,7 @@ import pytest
 from lmray.errors import RemoteError
 from lmray.models.loading.source import find_model
 from lmray.serve.fleet import single_flight
-from lmray.serve.http import readiness
+from lmray.serve.http import routing
 from lmray.serve.http.build import ModelReplicas
 from lmray.teams.app import build_endpoint_app
 from tests.unit.serve.several import RecordingReplicas, chat
@@ -21,7 +21,7 @@ from tests.unit.serve.stores import SmallStore, plan_of
 @pytest.mark.parametrize("has_keys", [False, True])
 def test_one_model_that_answers_is_enough(tmp_path, tiny_model, monkeypatch, has_keys):
     monkeypatch.setattr(single_flight, "TTL_S", 0.0)
-    monkeypatch.setattr(readiness, "GRACE_S", 60.0)
+    monkeypatch.setattr(routing, "GRACE_S", 60.0)
     plan = plan_of(SmallStore(tmp_path), "withdrawn", admin_keys=("key",) * has_keys)
     plan = replace(plan, source=str(tiny_model), digest=find_model(str(tiny_model)).digest)
     plan = replace(plan, keys=plan.admin_keys, admin_keys=(), merged={"fast": plan}, unavailable=(("lost", "/path"),))

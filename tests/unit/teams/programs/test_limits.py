@@ -7,11 +7,11 @@ import threading
 import pytest
 
 from lmray.errors import CapacityError
-from lmray.teams.programs import limits
+from lmray.teams.programs import validate
 
 
 @pytest.mark.parametrize(("timeout_s", "fraction", "text"), [(0.0, 1.0, "takes longer"), (600.0, 0.0, "of memory")])
 def test_excess_interrupts_the_block(monkeypatch, timeout_s, fraction, text):
-    monkeypatch.setattr(limits, "MAX_MEMORY_FRACTION", fraction)
-    with pytest.raises(CapacityError, match=text), limits.limit_resources(timeout_s):
+    monkeypatch.setattr(validate, "MAX_MEMORY_FRACTION", fraction)
+    with pytest.raises(CapacityError, match=text), validate.limit_resources(timeout_s):
         threading.Event().wait(60)

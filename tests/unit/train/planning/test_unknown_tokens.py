@@ -5,7 +5,7 @@ from transformers import PreTrainedTokenizerFast
 
 from lmray.data.tokenization.table import TokenizedExample
 from lmray.testing.tiny import tiny_tokenizer
-from lmray.train.planning.unknown_tokens import describe_unknown_tokens
+from lmray.train.planning.data_facts import describe_unknown_tokens
 
 
 def describe(tokenizer, texts):
