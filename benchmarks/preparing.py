@@ -28,7 +28,7 @@ from ray.cluster_utils import Cluster
 
 from lmray.api.runner.kinds import open_data_pool
 from lmray.config import Document, decode
-from lmray.data.parallel import use_pool
+from lmray.data.caching.parallel import use_pool
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
 from lmray.train.planning.plan import make_plan

@@ -31,9 +31,9 @@ from lmray.new.command import DEFAULT_MODEL
 from lmray.new.sweep import NUM_TRIALS, STEP_FRACTION
 from lmray.sweep.staged import RATE
 from lmray.sweep.uncertainty import compute_interval, resample_losses
-from lmray.train.example_values import read_example_values
 from lmray.train.record import PLAN
 from lmray.train.sweep_planning.space import find_usual_rate
+from lmray.train.validation.example_values import read_example_values
 
 FACTORS = (0.25, 0.5, 1, 2, 4)
 """The rates on the sample, as multiples of the rule's rate for the sample."""

@@ -29,7 +29,7 @@ from lmray.store.metrics import plots
 from lmray.store.storage.files import write_json
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train import interrupts
+from lmray.train.guards import interrupts
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
 from tests.support.base_model import base_model_folder
 from tests.support.forks import fork_server, forks, module_forks  # noqa: F401  fixtures

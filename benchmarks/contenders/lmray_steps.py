@@ -16,10 +16,10 @@ from lmray.context import LocalContext
 from lmray.job import TrainJob
 from lmray.models.loading.load import get_pad_token_id
 from lmray.scheduling.resources.hardware import limit_onednn_cache
-from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.model import make_policy
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.step.micro_batches import MicroBatchCollator
 
 
 def main() -> None:

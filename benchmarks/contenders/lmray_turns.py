@@ -12,8 +12,8 @@ from lmray.context import LocalContext
 from lmray.inference.engines.base import SampledCompletion, TokenLogprob
 from lmray.job import TrainJob
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
-from lmray.train.policy import Policy
 from lmray.train.program import train
+from lmray.train.step.policy import Policy
 
 
 class Turns(TrainerCallback):

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TextIO, TypeAlias, cast
 
-from lmray.data.column_types import DayFields, convert_row, format_scalar, format_times, is_instance
+from lmray.data.cells.column_types import DayFields, convert_row, format_scalar, format_times, is_instance
 from lmray.errors import DataError
 from lmray.store.storage.snapshots import JSON_FILE, PARQUET_FILE, store_snapshot
 from lmray.store.storage.store import open_store

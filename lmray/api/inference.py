@@ -17,9 +17,9 @@ from lmray.common.logs import get_logger
 from lmray.config import Document, decode
 from lmray.data.base import DataRow, Prompt
 from lmray.data.base import Mapping as RowMapping
-from lmray.data.cells import list_names, read_input
+from lmray.data.cells.column_types import convert_row, convert_rows
+from lmray.data.cells.text import list_names, read_input
 from lmray.data.chat.template import SYSTEM, add_template_shims
-from lmray.data.column_types import convert_row, convert_rows
 from lmray.data.fields import has_field
 from lmray.data.images.reader import has_image_processor
 from lmray.data.mappings.columns import Columns

@@ -186,7 +186,7 @@ def check(
 
     require_full_install("lmray.check on this machine", instead=USE_A_CLUSTER)
     from lmray.api.runner.checks import check_job
-    from lmray.on_ray.environment import joins_existing_cluster
+    from lmray.on_ray.connection.environment import joins_existing_cluster
 
     with suspend_event_loop(), reword_errors(partial(_name_rows, tables=tables)):
         report = check_job(job, cluster=joins_existing_cluster(), examples=examples, full=full)

@@ -79,7 +79,7 @@ def connect(
 def describe_cluster() -> None:
     """Print the store, the GPUs and the kind of the cluster that runs this command, as JSON."""
     from lmray.launcher.records import list_record_keys
-    from lmray.on_ray.compatibility import get_installed_version
+    from lmray.on_ray.connection.compatibility import get_installed_version
     from lmray.on_ray.jobs.command import count_gpus, has_autoscaler, has_gpus
     from lmray.store.storage.store import open_store
 
@@ -130,7 +130,7 @@ def _make_absolute(path: str | None) -> str | None:
 
 def _check_cluster(cluster: SavedCluster) -> dict[str, Any]:
     """Runs a command with what is to be saved, and not with this shell's variables. Returns the cluster's facts."""
-    from lmray.on_ray.environment import restore_variables
+    from lmray.on_ray.connection.environment import restore_variables
     from lmray.on_ray.jobs import client
     from lmray.on_ray.jobs.cluster_version import fetch_version, warn_of_version
     from lmray.on_ray.runtime_env import FILE_VARIABLE

@@ -67,7 +67,7 @@ def _run_probe(probe: Callable[[], str]) -> tuple[bool, str]:
 
 def _check_package(package: str) -> tuple[bool, str]:
     from lmray.config.installation import is_client_only
-    from lmray.on_ray.compatibility import check_installed_ray
+    from lmray.on_ray.connection.compatibility import check_installed_ray
 
     try:
         if package == "ray":

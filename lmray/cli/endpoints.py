@@ -14,7 +14,7 @@ from lmray.cli.run import ConfigArgument
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
-    from lmray.on_ray.serve_state import DeploymentStatus, EndpointStatus
+    from lmray.on_ray.dashboard.serve_state import DeploymentStatus, EndpointStatus
 
 app = typer.Typer(help="List, inspect, check, update or stop the endpoints of a cluster.", no_args_is_help=True)
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The `name` of the endpoint's job.")]

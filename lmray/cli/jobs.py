@@ -332,8 +332,8 @@ def _fetch_logs(run: Run) -> str:
 def _print_worker_logs(job: Run | JobRecord) -> None:
     """Prints each worker's log under a heading, one at a time, since a large job's logs may not fit into memory."""
     from lmray.launcher.state import JobRecord
+    from lmray.on_ray.dashboard.worker_logs import fetch_worker_log, fetch_workers
     from lmray.on_ray.jobs.client import query_dashboard
-    from lmray.on_ray.worker_logs import fetch_worker_log, fetch_workers
 
     where = f"job `{job.id}`"
     hint = f"`lmray jobs logs {job.id}` has the workers' warnings and errors"

@@ -179,7 +179,7 @@ def sweep(
             scaffold_sample_search,
             scaffold_sweep,
         )
-        from lmray.on_ray.auto_gpus import resolve_auto_gpus
+        from lmray.on_ray.capacity.auto_gpus import resolve_auto_gpus
         from lmray.on_ray.preflight import find_cluster_nodes
 
         on_cluster = CLIENT.get() is not None

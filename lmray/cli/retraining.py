@@ -81,8 +81,8 @@ def suggest_choices(job: Job, command: CommandLine | None) -> Iterator[None]:
 
 def explain_new_labels(job: Job, command: CommandLine | None, failure: str) -> DataError | None:
     """An error that names all new labels of the job's data, if `failure` is the message about rows that have one."""
+    from lmray.data.guessing.new_labels import find_new_labels
     from lmray.data.mappings.decision import UNKNOWN_LABEL
-    from lmray.data.new_labels import find_new_labels
     from lmray.store.runs.changes import join_some
 
     first = re.search(rf"^(?:\s*\d+\. )?(.+): `.*` {UNKNOWN_LABEL}$", failure, re.MULTILINE)

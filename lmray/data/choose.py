@@ -15,11 +15,13 @@ from pathlib import Path
 from typing import Literal
 
 from lmray.data.base import DataRow, Mapping
-from lmray.data.column_kinds import Column
-from lmray.data.detect import HEAD_ROWS, find_format
+from lmray.data.cells.row_filter import read_value
+from lmray.data.columns.kinds import Column
+from lmray.data.columns.marks import is_named_split, read_split
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.fields import has_field
-from lmray.data.guess import (
+from lmray.data.guessing.decisions import apply_labels, apply_split_labels, check_choices
+from lmray.data.guessing.guess import (
     GuessedSource,
     UnsureGuessError,
     describe_columns,
@@ -29,13 +31,12 @@ from lmray.data.guess import (
     inspect_source,
     take_sample,
 )
-from lmray.data.guess_decisions import apply_labels, apply_split_labels, check_choices
+from lmray.data.guessing.new_labels import find_new_labels
+from lmray.data.guessing.own_split import check_ratings, describe_part, find_group, find_own_split, inspect_held_out
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.retrieval import Retrieval
-from lmray.data.new_labels import find_new_labels
-from lmray.data.own_split import check_ratings, describe_part, find_group, find_own_split, inspect_held_out
 from lmray.data.provenance import read_parents
 from lmray.data.retrieval import (
     MIN_RELEVANCE,
@@ -44,10 +45,9 @@ from lmray.data.retrieval import (
     map_source,
     read_retrieval_examples,
 )
-from lmray.data.roles.marks import is_named_split, read_split
-from lmray.data.row_filter import read_value
-from lmray.data.sampling import call_or_sample
-from lmray.data.source_rows import has_split_files, open_rows
+from lmray.data.sources.detect import HEAD_ROWS, find_format
+from lmray.data.sources.sampling import call_or_sample
+from lmray.data.sources.source_rows import has_split_files, open_rows
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, EvalData
 from lmray.data.values import parse_bool
 from lmray.errors import DataError

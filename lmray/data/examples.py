@@ -1,7 +1,7 @@
 """Builds a job's dataset: reads every source, maps rows to examples, splits off the validation set, applies weights.
 
 Sources are streamed once into a cache entry; about fifty bytes per row stay in memory. Large ones are mapped in
-shards: see `lmray.data.parallel`.
+shards: see `lmray.data.caching.parallel`.
 """
 
 from __future__ import annotations
@@ -21,20 +21,18 @@ import numpy as np
 
 from lmray.config import dump
 from lmray.config.writer import to_inline_yaml
-from lmray.data import parallel
 from lmray.data.bad_rows import BadRowCollector, SkippedRows, describe_counts, make_all_unusable_error
 from lmray.data.base import DataRow, Example
+from lmray.data.caching import parallel
 from lmray.data.caching.digests import hash_splits
 from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arrays, save_arrays
 from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples, deduplicate
+from lmray.data.cells.row_filter import FilteredRows
+from lmray.data.chat.conversations import is_among
 from lmray.data.chat.template import find_features
 from lmray.data.chat.turn_weights import find_label_columns
-from lmray.data.column_kinds import GUESS_ROWS, Column
-from lmray.data.content_split import NO_ID
-from lmray.data.conversations import is_among
-from lmray.data.detect import HEAD_ROWS, DetectedFormat, find_format
-from lmray.data.fingerprints import NO_FINGERPRINTS, join_fingerprints
-from lmray.data.group_ids import hash_group
+from lmray.data.columns.kinds import GUESS_ROWS, Column
+from lmray.data.columns.marks import is_named_split, marks_split, read_split
 from lmray.data.images.files import check_unchanged
 from lmray.data.images.reader import ImageReader, TakesImages, list_key_inputs, make_image_files
 from lmray.data.label_counts import count_labels
@@ -43,14 +41,16 @@ from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.readers.blocks import Piece, ReadFailure, iter_batches, measure_piece, parse_pieces
 from lmray.data.readers.folder_splits import Split, find_held_out_files
 from lmray.data.readers.sources import OpenedSource, open_source
-from lmray.data.roles.marks import is_named_split, marks_split, read_split
-from lmray.data.row_filter import FilteredRows
-from lmray.data.row_mapper import MAX_LISTED, RowMapper, RowOptions, SourceState, SourceStats, map_shard
-from lmray.data.sampling import draw_sample, is_sampling
-from lmray.data.source_rows import inherit_mappings
+from lmray.data.readers.unused_columns import UnusedColumns
+from lmray.data.sources.detect import HEAD_ROWS, DetectedFormat, find_format
+from lmray.data.sources.row_mapper import MAX_LISTED, RowMapper, RowOptions, SourceState, SourceStats, map_shard
+from lmray.data.sources.sampling import draw_sample, is_sampling
+from lmray.data.sources.source_rows import inherit_mappings
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
-from lmray.data.split import apply_weight, find_relatives, select_fraction, select_real_validation
-from lmray.data.unused_columns import UnusedColumns
+from lmray.data.splitting.content_split import NO_ID
+from lmray.data.splitting.fingerprints import NO_FINGERPRINTS, join_fingerprints
+from lmray.data.splitting.group_ids import hash_group
+from lmray.data.splitting.split import apply_weight, find_relatives, select_fraction, select_real_validation
 from lmray.errors import ConfigError, DataError
 from lmray.store.metrics.counter import ProgressCounter
 from lmray.store.storage.files import sha256_file, sha256_json
@@ -95,7 +95,7 @@ class DatasetSplits:
     samples: Sequence[Mapping[str, Any]] = ()
     """Empty unless the rows are a sample. For each `source`: its `rows`, those `sampled`, and its `files`."""
     fingerprints: np.ndarray = field(default_factory=NO_FINGERPRINTS.copy, compare=False, repr=False)
-    """The distinct fingerprints of the turns in `train`; see `lmray.data.fingerprints`."""
+    """The distinct fingerprints of the turns in `train`; see `lmray.data.splitting.fingerprints`."""
 
     @property
     def digest(self) -> str:

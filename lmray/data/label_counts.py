@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from lmray.data.base import Example
+from lmray.data.cells.spellings import quote_labels
 from lmray.data.question import MAX_CHOICES
-from lmray.data.spellings import quote_labels
 
 
 def count_labels(examples: Sequence[Example]) -> Counter[str]:

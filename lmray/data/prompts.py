@@ -27,16 +27,16 @@ from lmray.data.caching.lazy import LazySequence
 from lmray.data.chat.contents import get_digest
 from lmray.data.chat.template import find_features
 from lmray.data.chat.turns import describe_type, read_column
-from lmray.data.detect import HEAD_ROWS, check_format, detect
 from lmray.data.examples import code_digest
 from lmray.data.images.columns import find_named_columns
 from lmray.data.images.files import ImageFiles, check_unchanged, dump_turns, load_turns
 from lmray.data.images.reader import ImageReader, list_key_inputs
 from lmray.data.mappings.gateway_log import GatewayLog, describe_unread
 from lmray.data.readers.sources import OpenedSource, open_source
+from lmray.data.readers.unused_columns import UnusedColumns
 from lmray.data.reasoning import split_reasoning
+from lmray.data.sources.detect import HEAD_ROWS, check_format, detect
 from lmray.data.spec import READER_FIELDS, PromptSource, PromptSpec
-from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 from lmray.store.metrics.counter import ProgressCounter
 from lmray.store.storage.files import sha256_json

@@ -13,9 +13,9 @@ import numpy as np
 
 from lmray.data.caching.row_locations import RowLocations
 from lmray.data.examples import DatasetSplits, read_examples
-from lmray.data.fingerprints import NO_FINGERPRINTS, collect_fingerprints
-from lmray.data.group_ids import hash64, hash_prompt
 from lmray.data.spec import DataSource, DataSpec
+from lmray.data.splitting.fingerprints import NO_FINGERPRINTS, collect_fingerprints
+from lmray.data.splitting.group_ids import hash64, hash_prompt
 from lmray.data.tokenization.cache import tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import TokenizedExample, TokenTable

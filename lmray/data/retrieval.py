@@ -9,19 +9,19 @@ from itertools import islice
 from pathlib import Path
 
 from lmray.data.base import DataRow, Example
-from lmray.data.cells import find_turns
-from lmray.data.column_kinds import GUESS_ROWS, list_columns
-from lmray.data.column_names import ROLE_WORDS, split_words
+from lmray.data.cells.retrieval_cells import TEXT_KEYS, read_document
+from lmray.data.cells.text import find_turns
+from lmray.data.columns.kinds import GUESS_ROWS, list_columns
+from lmray.data.columns.names import ROLE_WORDS, split_words
 from lmray.data.examples import DatasetSplits, read_examples
-from lmray.data.guess import read_head, try_detect
-from lmray.data.guess_retrieval import HEADER_NAMES, guess_retrieval_mapping, list_roles
+from lmray.data.guessing.guess import read_head, try_detect
+from lmray.data.guessing.own_split import find_group
+from lmray.data.guessing.retrieval import HEADER_NAMES, guess_retrieval_mapping, list_roles
 from lmray.data.mappings.beir import QRELS_COLUMNS, Beir
 from lmray.data.mappings.retrieval import Retrieval
 from lmray.data.mappings.text import Text
-from lmray.data.own_split import find_group
 from lmray.data.readers.sources import OpenedSource
-from lmray.data.retrieval_cells import TEXT_KEYS, read_document
-from lmray.data.source_rows import inherit_mappings
+from lmray.data.sources.source_rows import inherit_mappings
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.errors import DataError
 

@@ -12,9 +12,9 @@ from lmray.component_types import MAPPINGS
 from lmray.config import CHOSEN, Component, HoldsPath, OneOrMore, ShortForm, ShortSection
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
+from lmray.data.cells.row_filter import RowFilter
 from lmray.data.mappings.decision import Decision
 from lmray.data.question import Question
-from lmray.data.row_filter import RowFilter
 
 ConcatMode = Literal["through", "apart"]
 """Attention among concatenated examples: `through` crosses their boundaries, `apart` does not."""

@@ -11,7 +11,7 @@ import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.caching.examples import deduplicate
-from lmray.data.fingerprints import normalize_text
+from lmray.data.splitting.fingerprints import normalize_text
 
 MAX_ROWS = 20_000
 MAX_INPUT_CHARS = 2000

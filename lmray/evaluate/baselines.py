@@ -19,8 +19,8 @@ from lmray.common.redaction import redact_urls
 from lmray.components.tasks._labels import LabelTask
 from lmray.components.tasks.base import ScoredExample, Task
 from lmray.components.tasks.decision import Decision
-from lmray.data import fingerprints
 from lmray.data.base import Example
+from lmray.data.splitting import fingerprints
 from lmray.evaluate.baseline_report import (
     LINEAR_CLASSIFIER,
     MOST_FREQUENT_LABEL,

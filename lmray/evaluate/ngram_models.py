@@ -20,7 +20,7 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.feature_extraction.text import HashingVectorizer, TfidfTransformer
 from sklearn.svm import LinearSVC
 
-from lmray.data.fingerprints import normalize_text
+from lmray.data.splitting.fingerprints import normalize_text
 
 NGRAM_RANGE = (1, 5)
 NUM_HASHES = 2**20

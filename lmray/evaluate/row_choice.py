@@ -19,13 +19,13 @@ from lmray.component_types import TASKS
 from lmray.config import Component, dump
 from lmray.config.writer import to_inline_yaml
 from lmray.data.choose import RowUse, choose_data
-from lmray.data.detect import detect
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.fields import has_field
-from lmray.data.fingerprints import decode_fingerprints, find_seen
-from lmray.data.guess import describe_columns, read_head
+from lmray.data.guessing.guess import describe_columns, read_head
 from lmray.data.retrieval import read_retrieval_examples
+from lmray.data.sources.detect import detect
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, EvalData
+from lmray.data.splitting.fingerprints import decode_fingerprints, find_seen
 from lmray.errors import ArtifactError, ConfigError, DataError, RemoteError
 from lmray.job import EvaluateJob
 from lmray.job.choices import ROW_KINDS, has_image_model, record_choices

@@ -11,7 +11,7 @@ from lmray.common.logs import get_logger
 from lmray.data.base import Example
 from lmray.data.caching.examples import select_examples
 from lmray.data.examples import DatasetSplits
-from lmray.data.fingerprints import decode_fingerprints, find_seen
+from lmray.data.splitting.fingerprints import decode_fingerprints, find_seen
 from lmray.errors import DataError
 from lmray.job import EvaluateJob
 from lmray.job.evaluate import UNSEEN_BY

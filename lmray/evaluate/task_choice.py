@@ -11,7 +11,7 @@ from lmray.components.tasks._labels import MAX_LABELS, find_label
 from lmray.components.tasks._words import estimate_num_words
 from lmray.components.tasks.json_match import unwrap_fence
 from lmray.data.base import Example
-from lmray.data.guess_language import is_english
+from lmray.data.guessing.language import is_english
 from lmray.data.tokenization.decisions import get_input
 from lmray.evaluate.completions import sample_evenly
 from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER

@@ -31,7 +31,7 @@ from lmray.store.metrics.names import ANSWER_SHARES
 from lmray.store.runs.results import write_result
 from lmray.store.storage.files import replace_folder, sha256_json
 from lmray.store.storage.store import open_store
-from lmray.train.call import describe_job_call
+from lmray.train.ending.call import describe_job_call
 
 RESULT_FILE = "result.json"
 RATE_TASKS = (Accuracy, ExactMatch, JsonMatch)

@@ -9,8 +9,8 @@ from typing import Any
 
 from lmray.data.base import Example
 from lmray.data.examples import read_examples
-from lmray.data.group_ids import hash_prompt
 from lmray.data.images.files import to_rows
+from lmray.data.splitting.group_ids import hash_prompt
 from lmray.errors import DataError
 from lmray.federate.jobs import get_partition_file, make_site_job
 from lmray.job import FederateJob, Site

@@ -17,13 +17,13 @@ from lmray.config import Document, decode, dump
 from lmray.config.tree import get_value
 from lmray.config.writer import to_inline_yaml
 from lmray.data.base import DataRow, Mapping
-from lmray.data.column_kinds import list_columns
-from lmray.data.column_names import COMPLETION_WORDS, find_by_name
-from lmray.data.column_roles import find_prompt
-from lmray.data.detect import detect
-from lmray.data.guess import UnsureGuessError, inspect_source, read_head, to_fields, try_detect
+from lmray.data.columns.kinds import list_columns
+from lmray.data.columns.names import COMPLETION_WORDS, find_by_name
+from lmray.data.columns.roles import find_prompt
+from lmray.data.guessing.guess import UnsureGuessError, inspect_source, read_head, to_fields, try_detect
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.text import Text
+from lmray.data.sources.detect import detect
 from lmray.data.spec import READER_FIELDS, PromptSource
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import BatchJob, SynthesizeJob

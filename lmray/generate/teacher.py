@@ -18,9 +18,9 @@ from lmray.data.caching.examples import deduplicate
 from lmray.data.caching.lazy import LazySequence
 from lmray.data.chat.template import find_features
 from lmray.data.examples import read_examples
-from lmray.data.group_ids import hash_prompt
 from lmray.data.prompts import PromptRow, find_longest, format_reference
 from lmray.data.spec import DataSpec
+from lmray.data.splitting.group_ids import hash_prompt
 from lmray.errors import ConfigError, DataError
 from lmray.generate.choices import choose_for_prompts
 from lmray.generate.facts import SynthesisFacts

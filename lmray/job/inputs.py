@@ -205,8 +205,8 @@ def list_row_adapters(job: GenerateJob) -> list[Input]:
     """The adapters that the rows of a batch inference job name. Reads all rows, if the job has such a column."""
     if job.data is None or job.data.adapter is None:
         return []
-    from lmray.data.content import open_for_hashing
     from lmray.data.fields import get_field
+    from lmray.data.sources.content import open_for_hashing
 
     column = job.data.adapter
     rows = chain.from_iterable(open_for_hashing(source).rows for source in job.data.sources)
@@ -239,7 +239,7 @@ def _hash_input(one: Input, storage: str | None) -> str:
     if one.category == "model":
         return _hash_model(one.source, one.revision, storage)
 
-    from lmray.data.content import hash_local_files, hash_source
+    from lmray.data.sources.content import hash_local_files, hash_source
 
     return hash_source(one.data) if one.data is not None else hash_local_files(one.source)
 

@@ -12,7 +12,7 @@ from typing import Any
 from lmray.config import Document, decode, dump
 from lmray.data.base import DataRow, Mapping
 from lmray.data.fields import has_field
-from lmray.data.guess import read_head
+from lmray.data.guessing.guess import read_head
 from lmray.data.mappings.decision import Decision
 from lmray.data.question import format_choice
 from lmray.data.spec import DataSource

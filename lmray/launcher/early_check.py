@@ -116,7 +116,7 @@ def _check_with_choices(job: Any, check: Callable[[Any], None]) -> None:
 
 def _has_open_columns(data: DataSpec) -> bool:
     """Whether a source without a mapping has rows, and those are in no known format."""
-    from lmray.data.guess import read_head, try_detect
+    from lmray.data.guessing.guess import read_head, try_detect
     from lmray.data.spec import READER_FIELDS
 
     for source in data.train:
@@ -411,7 +411,7 @@ def _may_retrain(job: TrainJob) -> bool:
 
     This takes the tokenizer, and with it PyTorch. The driver would load both too if it passed the queue.
     """
-    from lmray.data.sampling import sample_large_data
+    from lmray.data.sources.sampling import sample_large_data
     from lmray.launcher.retraining import check_retrainable, detect_unsuited_values
     from lmray.store.runs.storage import pull_run_folder
     from lmray.train.choices import resume_job

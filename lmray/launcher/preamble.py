@@ -39,7 +39,7 @@ class TrainPreamble:
     """
 
     def __init__(self, job: TrainJob, place: str | None = None):
-        from lmray.train.finished import check_result_is_kept, is_trained
+        from lmray.train.ending.finished import check_result_is_kept, is_trained
         from lmray.train.planning.identity import load_stored_plan
         from lmray.train.planning.prepare import prepare_training
         from lmray.train.program import read_finished_result

@@ -32,7 +32,7 @@ from lmray.launcher.state import Exited, JobRecord, Launched, Preempted, Started
 from lmray.launcher.stop_deadline import WAIT_PER_SAVE
 from lmray.launcher.tracker import JobTracker
 from lmray.scheduling.queue import parse_request
-from lmray.train.watchdog import make_hang_error
+from lmray.train.guards.watchdog import make_hang_error
 
 BOOTSTRAP_CODE = (
     "import sys; from multiprocessing.connection import Connection; link = Connection(int(sys.argv[1])); "

@@ -192,7 +192,7 @@ def _scaffold_job(
     on_cluster: bool,
     has_terminal: bool,
 ) -> Scaffold:
-    from lmray.data.guess import has_images
+    from lmray.data.guessing.guess import has_images
     from lmray.new.embed import scaffold_embed_job
     from lmray.new.head import choose_deciding_embedder, scaffold_head_job
     from lmray.new.train import scaffold_train_job

@@ -10,9 +10,9 @@ from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold
 from lmray.data.base import Example
 from lmray.data.examples import DatasetSplits
-from lmray.data.guess_retrieval import list_roles
+from lmray.data.guessing.own_split import OwnSplit, describe_part
+from lmray.data.guessing.retrieval import list_roles
 from lmray.data.mappings.retrieval import Retrieval as RetrievalMapping
-from lmray.data.own_split import OwnSplit, describe_part
 from lmray.data.retrieval import (
     find_retrieval_group,
     get_query,
@@ -23,7 +23,7 @@ from lmray.data.retrieval import (
     read_first_rows,
     read_retrieval_examples,
 )
-from lmray.data.source_rows import has_split_files, inherit_mappings
+from lmray.data.sources.source_rows import has_split_files, inherit_mappings
 from lmray.data.spec import DataSource, DataSpec, EvalData
 from lmray.errors import DataError
 from lmray.job import TrainJob

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from lmray.config.writer import Scaffold
-from lmray.data.guess_language import is_english
+from lmray.data.guessing.language import is_english
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.task_choice import choose_embedder, sample_inputs
 from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER

@@ -16,7 +16,7 @@ from lmray.config import Document, with_overrides
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, to_inline_yaml
 from lmray.data.choose import choose_eval_split
-from lmray.data.guess import has_images
+from lmray.data.guessing.guess import has_images
 from lmray.data.prompts import read_prompts
 from lmray.data.retrieval import keep_positives, map_source
 from lmray.data.spec import DataSource, DocumentSource, PromptSource, PromptSpec

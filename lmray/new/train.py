@@ -15,10 +15,12 @@ from lmray.components.methods.base import Method
 from lmray.config import Component, Config, Document, decode, with_overrides
 from lmray.config.writer import Scaffold, to_inline_yaml
 from lmray.data.base import Example
-from lmray.data.column_kinds import Column, list_columns
+from lmray.data.columns.kinds import Column, list_columns
+from lmray.data.columns.marks import may_be_split
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.fields import get_field
-from lmray.data.guess import (
+from lmray.data.guessing.decisions import apply_split_labels
+from lmray.data.guessing.guess import (
     GuessedSource,
     describe_columns,
     find_example,
@@ -26,11 +28,7 @@ from lmray.data.guess import (
     inspect_source,
     to_fields,
 )
-from lmray.data.guess_decisions import apply_split_labels
-from lmray.data.images.reader import has_image_processor
-from lmray.data.mappings.decision import Decision
-from lmray.data.mappings.preference import Preference
-from lmray.data.own_split import (
+from lmray.data.guessing.own_split import (
     OwnSplit,
     check_ratings,
     describe_as_warning,
@@ -40,9 +38,11 @@ from lmray.data.own_split import (
     find_own_split,
     inspect_held_out,
 )
+from lmray.data.images.reader import has_image_processor
+from lmray.data.mappings.decision import Decision
+from lmray.data.mappings.preference import Preference
 from lmray.data.readers.files import SUFFIXES
-from lmray.data.roles.marks import may_be_split
-from lmray.data.source_rows import has_split_files
+from lmray.data.sources.source_rows import has_split_files
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model

@@ -20,7 +20,7 @@ from lmray.common.logs import get_logger
 from lmray.errors import ConfigError
 from lmray.job import ServeJob, load
 from lmray.on_ray.cluster import read_cluster
-from lmray.on_ray.compatibility import check_installed_ray
+from lmray.on_ray.connection.compatibility import check_installed_ray
 from lmray.on_ray.serve.capacity import resolve_gpus, share_cores
 from lmray.on_ray.serve.deployments import build_endpoint_application
 from lmray.on_ray.serve.preflight import log_engines, prepare_on_cluster

@@ -36,13 +36,13 @@ from lmray.launcher.failures import handle_raylet_message
 from lmray.launcher.resources import check_workers_fit
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray import private
-from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.on_ray.compatibility import check_installed_ray
-from lmray.on_ray.environment import joins_existing_cluster, read_user_token, restore_variables
-from lmray.on_ray.gpus import HIDE_GPUS_VARIABLE
+from lmray.on_ray.connection.compatibility import check_installed_ray
+from lmray.on_ray.connection.environment import joins_existing_cluster, read_user_token, restore_variables
+from lmray.on_ray.connection.uploads import make_job_environment
+from lmray.on_ray.dashboard.autoscaler import read_autoscaler
 from lmray.on_ray.metrics import export_job_metrics
 from lmray.on_ray.placement import list_live_nodes
-from lmray.on_ray.uploads import make_job_environment
+from lmray.on_ray.workers.gpus import HIDE_GPUS_VARIABLE
 from lmray.scheduling.queue import Cluster, NodeSpec, to_request
 from lmray.scheduling.releases import VERSION_KEY
 from lmray.scheduling.resources.capacity import count_fitting_workers

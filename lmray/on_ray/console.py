@@ -21,9 +21,9 @@ from lmray.launcher import job_files
 from lmray.launcher.listing import is_control_job, is_same_job
 from lmray.launcher.records import FOLDER, read_records
 from lmray.launcher.state import JobRecord
-from lmray.on_ray.cluster_state import NODES_PATH, get_rows, parse_nodes
+from lmray.on_ray.dashboard.cluster_state import NODES_PATH, get_rows, parse_nodes
+from lmray.on_ray.dashboard.serve_state import SERVE_PATH, list_endpoints
 from lmray.on_ray.private import HEAD_NODE_RESOURCE
-from lmray.on_ray.serve_state import SERVE_PATH, list_endpoints
 from lmray.serve.http.audit import add_audit
 from lmray.store.storage.store import Store
 from lmray.teams.console.job_rows import RecordFollower, make_rows
@@ -134,7 +134,7 @@ def _read_endpoints(address: str) -> list[dict[str, Any]]:
 
 def _read_resources(address: str) -> dict[str, Any]:
     """`used` is None where Ray's monitor does not report it, and `gpu_use` without GPUs or where it is unknown."""
-    from lmray.on_ray.gpu_use import fetch_gpu_use
+    from lmray.on_ray.dashboard.gpu_use import fetch_gpu_use
     from lmray.on_ray.jobs.client import connect, query_dashboard
     from lmray.on_ray.jobs.submission import STATUS_PATH
 

@@ -15,10 +15,10 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
 from lmray.on_ray.cluster import connect_ray
-from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, LOG_FILE, RECORD_FILE, get_log_folder
-from lmray.on_ray.compatibility import COMMAND_KIND
+from lmray.on_ray.connection.compatibility import COMMAND_KIND
+from lmray.on_ray.dashboard.cluster_state import LMRAY_ENTRYPOINT, LOG_FILE, RECORD_FILE, get_log_folder
+from lmray.on_ray.dashboard.markers import list_markers
 from lmray.on_ray.jobs.client import connect, convert_api_errors
-from lmray.on_ray.markers import list_markers
 from lmray.store.storage.cache_gc import CacheEntry, CacheSurvey, remove_entries, survey_cache
 
 T = TypeVar("T")

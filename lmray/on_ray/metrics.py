@@ -16,12 +16,12 @@ from filelock import BaseFileLock, FileLock
 from ray.job_submission import JobDetails
 from ray.util import metrics as ray_metrics
 
-from lmray.on_ray.cluster_state import Fetch, get_log_folder
-from lmray.on_ray.gpu_use import GPU_USE_FILE, count_serving_gpus, publish_gpu_use, split_gpus
-from lmray.on_ray.held_gpus import report_held_gpus
+from lmray.on_ray.dashboard.cluster_state import Fetch, get_log_folder
+from lmray.on_ray.dashboard.gpu_use import GPU_USE_FILE, count_serving_gpus, publish_gpu_use, split_gpus
 from lmray.on_ray.jobs.client import connect, query_dashboard
 from lmray.on_ray.jobs.submission import list_jobs
-from lmray.on_ray.lease_board import read_leases
+from lmray.on_ray.leasing.held_gpus import report_held_gpus
+from lmray.on_ray.leasing.lease_board import read_leases
 from lmray.store.metrics.names import CLUSTER_METRICS, EXPORTED_TRAIN_METRICS
 from lmray.store.metrics.progress import StepProgress, read_total_steps
 

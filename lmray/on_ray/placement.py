@@ -10,9 +10,9 @@ from typing import Any
 import ray
 from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
 
-from lmray.on_ray.cluster_state import ACCELERATOR_PREFIX, to_node_spec
+from lmray.on_ray.dashboard.cluster_state import ACCELERATOR_PREFIX, to_node_spec
+from lmray.on_ray.dashboard.queue_state import to_worker_request
 from lmray.on_ray.private import get_available_resources
-from lmray.on_ray.queue_state import to_worker_request
 from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.queue import NodeSpec, ResourceRequest
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from lmray.on_ray.compatibility import check_installed_ray
+from lmray.on_ray.connection.compatibility import check_installed_ray
 
 if TYPE_CHECKING:
     from lmray.job import Resources, ServeJob
@@ -25,9 +25,9 @@ def find_cluster_nodes() -> tuple[NodeSpec, ...]:
 def plan_cluster_endpoint(job: ServeJob) -> dict[str, ServePlan]:
     """`prepare_models` for the cluster at RAY_ADDRESS."""
     from lmray.on_ray.cluster import connect_ray
+    from lmray.on_ray.dashboard.serve_state import check_address
     from lmray.on_ray.serve.instance import inspect_ray_serve
     from lmray.on_ray.serve.preflight import prepare_on_cluster
-    from lmray.on_ray.serve_state import check_address
 
     check_installed_ray()
     with connect_ray():
@@ -38,8 +38,8 @@ def plan_cluster_endpoint(job: ServeJob) -> dict[str, ServePlan]:
 
 def find_cluster_machines(*, on_gpu: bool, speed_in: str | None, resources: Resources | None) -> tuple[Machine, ...]:
     """`FindMachines` for the cluster at RAY_ADDRESS."""
+    from lmray.on_ray.capacity.resources import probe_machines, survey_machines
     from lmray.on_ray.cluster import connect_ray
-    from lmray.on_ray.resources import probe_machines, survey_machines
 
     check_installed_ray()
     with connect_ray():

@@ -27,8 +27,8 @@ from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from lmray.on_ray.compatibility import INSTALL_HINT, check_installed_ray, require_names
-from lmray.on_ray.environment import read_user_token
+from lmray.on_ray.connection.compatibility import INSTALL_HINT, check_installed_ray, require_names
+from lmray.on_ray.connection.environment import read_user_token
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

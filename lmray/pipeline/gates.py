@@ -40,7 +40,7 @@ from lmray.store.artifacts.evaluations import Scores, is_score
 from lmray.store.artifacts.fingerprints import has_fingerprints
 from lmray.store.metrics.names import QUANTIZED_PREFIX, SEEN_ROWS, get_metric
 from lmray.store.storage.store import open_store
-from lmray.train.method_scores import read_registered_scores
+from lmray.train.validation.method_scores import read_registered_scores
 
 PRODUCTION_STAGE = "production"
 BASE_MODEL = "the base model"

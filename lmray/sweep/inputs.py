@@ -31,7 +31,7 @@ from lmray.sweep.trial_jobs import make_trial_job, produces_any, resolve_trial_j
 from lmray.train.planning.prepare import UNKNOWN, prepare_training
 from lmray.train.record import PLAN
 from lmray.train.sweep_planning.measures import describe_measure, find_difference
-from lmray.train.validation_digests import read_validation_digests
+from lmray.train.validation.digests import read_validation_digests
 
 logger = get_logger(__name__)
 

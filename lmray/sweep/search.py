@@ -39,7 +39,7 @@ from lmray.sweep.shared_training import is_same_training
 from lmray.sweep.step import TuneReport, is_awaiting_promotion
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.uncertainty import list_finalists
-from lmray.train.call import find_task_decoding
+from lmray.train.ending.call import find_task_decoding
 
 Propose = Callable[[Sequence[Trial]], Mapping[str, Any] | None]
 """Returns a new trial's values, given all trials so far. None if nothing can be proposed until another trial ends."""

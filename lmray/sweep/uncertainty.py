@@ -34,8 +34,8 @@ from lmray.sweep.margin import DEFAULT_MARGIN, Margin, PairedScores, Verdict, ju
 from lmray.sweep.pareto import filter_eligible, get_score, list_contenders, pick_best, sort_by_score
 from lmray.sweep.phases import find_unpruned_trial, is_pruned
 from lmray.sweep.record import Trial, name_repeat, read_repeats
-from lmray.train.example_values import read_example_values
-from lmray.train.validation_digests import read_validation_digests
+from lmray.train.validation.digests import read_validation_digests
+from lmray.train.validation.example_values import read_example_values
 
 RESAMPLE_BATCH = 100
 

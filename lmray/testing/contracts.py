@@ -45,8 +45,8 @@ from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.callbacks.base import Callback
-from lmray.train.policy import Policy
-from lmray.train.teacher import Teacher
+from lmray.train.step.policy import Policy
+from lmray.train.step.teacher import Teacher
 
 EXAMPLE = Example(
     ({"role": "user", "content": "which?"}, {"role": "assistant", "content": '{"red": 1}'}),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from lmray.models.lora_delta import LoraDeltas
 from lmray.store.storage.files import make_temporary_path, move_folder
-from lmray.train.peak_memory import check_memory
+from lmray.train.guards.peak_memory import check_memory
 from lmray.train.trainer import Trainer
 
 OPTIMIZER_STATE = "state"  # a subfolder of a round's output

@@ -37,8 +37,8 @@ from lmray.train.planning.kernels import folds_lora
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import adapt_model, make_config_options
-from lmray.train.policy import LossContext, Policy
-from lmray.train.teacher import Teacher
+from lmray.train.step.policy import LossContext, Policy
+from lmray.train.step.teacher import Teacher
 
 if TYPE_CHECKING:
     from lmray.components.sharding.base import Sharding

@@ -45,7 +45,6 @@ from lmray.store.runs.results import read_result
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import open_store, run_folder
 from lmray.store.upgrade.formats import with_format
-from lmray.train.allocator import enable_expandable_segments
 from lmray.train.callbacks.base import Callback, TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
 from lmray.train.callbacks.loss_scale import LossScaleCallback
@@ -54,7 +53,25 @@ from lmray.train.callbacks.pruning import PruningCallback
 from lmray.train.callbacks.tracking import TrackingCallback, reopen_trackers
 from lmray.train.callbacks.weight_averaging import WeightAveragingCallback
 from lmray.train.choices import resume_job
-from lmray.train.ending import (
+from lmray.train.ending.final_evaluation import (
+    EvaluationStoppedError,
+    cache_final_losses,
+    check_stop,
+    recover_final_losses,
+    save_final_model,
+)
+from lmray.train.ending.finished import (
+    FinishedTrainer,
+    TrainingRecord,
+    check_result_is_kept,
+    is_trained,
+    read_training_record,
+)
+from lmray.train.ending.handover import Handover
+from lmray.train.ending.probe import BestProbeCallback, save_probe
+from lmray.train.ending.result import BASE_MODEL_FIELDS, get_resume_hint
+from lmray.train.ending.sharded_evaluation import evaluate_on_shards
+from lmray.train.ending.stages import (
     end_after_handover,
     end_alone,
     end_run,
@@ -63,21 +80,8 @@ from lmray.train.ending import (
     set_aside_result,
     watch_ending,
 )
-from lmray.train.final_evaluation import (
-    EvaluationStoppedError,
-    cache_final_losses,
-    check_stop,
-    recover_final_losses,
-    save_final_model,
-)
-from lmray.train.finished import FinishedTrainer, TrainingRecord, check_result_is_kept, is_trained, read_training_record
-from lmray.train.handover import Handover
-from lmray.train.judge_check import check_remote_judges
-from lmray.train.kernel_check import check_kernels
-from lmray.train.local_round import LocalRound
-from lmray.train.micro_batches import BatchSource, MicroBatchCollator, SamplerBatchSource
-from lmray.train.model import make_policy
-from lmray.train.out_of_memory import (
+from lmray.train.guards.allocator import enable_expandable_segments
+from lmray.train.guards.out_of_memory import (
     EVALUATING,
     StepOutOfMemoryError,
     catch_oom,
@@ -85,6 +89,9 @@ from lmray.train.out_of_memory import (
     fall_back_to_full_recomputation,
     handle_oom,
 )
+from lmray.train.guards.watchdog import archive_stack_dumps, watch_for_hangs
+from lmray.train.local_round import LocalRound
+from lmray.train.model import make_policy
 from lmray.train.planning.disk import check_worker_disk
 from lmray.train.planning.facts import dump_facts
 from lmray.train.planning.identity import (
@@ -98,20 +105,19 @@ from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.quantization import add_quantized_loss, check_quantizer
 from lmray.train.planning.references import drop_unscorable_tasks
 from lmray.train.planning.statistics import compute_statistics
-from lmray.train.pooling import PoolingBatchSource
-from lmray.train.probe import BestProbeCallback, save_probe
 from lmray.train.record import DATA, DIVERGED, PLAN, RESULT, TRAINED, VALIDATION
 from lmray.train.recovery import Recovery, prepare_recovery
 from lmray.train.reference_cache import ReferenceCache
 from lmray.train.reporting.report import write_report
-from lmray.train.result import BASE_MODEL_FIELDS, get_resume_hint
 from lmray.train.rollouts.buffer import RolloutBuffer
-from lmray.train.save_check import check_save
-from lmray.train.sharded_evaluation import evaluate_on_shards
-from lmray.train.trained import TrainedModel
+from lmray.train.saving.trained import TrainedModel
+from lmray.train.startup_checks.judge_check import check_remote_judges
+from lmray.train.startup_checks.kernel_check import check_kernels
+from lmray.train.startup_checks.save_check import check_save
+from lmray.train.step.micro_batches import BatchSource, MicroBatchCollator, SamplerBatchSource
 from lmray.train.trainer import Promote, Trainer
-from lmray.train.validation_digests import hash_validation
-from lmray.train.watchdog import archive_stack_dumps, watch_for_hangs
+from lmray.train.validation.digests import hash_validation
+from lmray.train.validation.pooling import PoolingBatchSource
 
 __all__ = ["BASE_MODEL_FIELDS", "read_finished_result", "train"]
 

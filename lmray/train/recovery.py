@@ -36,17 +36,17 @@ from lmray.store.storage.files import (
 )
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.callbacks.pruning import PruningCallback, is_log_due, log_masks, select_calibration_rows
-from lmray.train.checkpoint import save_weights
-from lmray.train.conversion import Converter, open_temporary_folder
-from lmray.train.micro_batches import MicroBatchCollator
+from lmray.train.guards.out_of_memory import catch_oom
+from lmray.train.guards.watchdog import watch_for_hangs
 from lmray.train.model import free_memory, make_policy
-from lmray.train.out_of_memory import catch_oom
 from lmray.train.planning.duration import add_token_flops
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import compute_shape
+from lmray.train.saving.checkpoint import save_weights
+from lmray.train.saving.conversion import Converter, open_temporary_folder
+from lmray.train.step.micro_batches import MicroBatchCollator
 from lmray.train.trainer import Trainer
-from lmray.train.watchdog import watch_for_hangs
 
 PRUNED = "pruned"
 SEARCH = "search"

@@ -19,7 +19,7 @@ from lmray.common.heartbeat import HEARTBEAT
 from lmray.data.batching.batch import Batch
 from lmray.models.ops.transfer import copy_to_device
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
-from lmray.train.micro_batches import BatchSource, MicroBatchCollator
+from lmray.train.step.micro_batches import BatchSource, MicroBatchCollator
 
 
 class ReferenceCache(TrainerCallback):

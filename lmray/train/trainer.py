@@ -27,7 +27,15 @@ from lmray.job import TrainJob
 from lmray.scheduling.resources.peak_flops import get_peak_flops
 from lmray.store.metrics.names import get_metric
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
-from lmray.train.checkpoint import (
+from lmray.train.guards.interrupts import InterruptCheck, StepAbortedError
+from lmray.train.guards.loss_monitor import LossMonitor, raise_divergence
+from lmray.train.guards.out_of_memory import catch_oom
+from lmray.train.guards.peak_memory import peak_memory_bytes
+from lmray.train.planning.plan import TrainPlan
+from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.schedule import count_epoch_samples
+from lmray.train.planning.task_validation import make_refusal
+from lmray.train.saving.checkpoint import (
     get_rng_state,
     load_checkpoint,
     save_checkpoint,
@@ -35,22 +43,14 @@ from lmray.train.checkpoint import (
     save_weights,
     set_rng_state,
 )
-from lmray.train.checkpoint_writer import CheckpointSnapshot, CheckpointWriter, get_best_folder
-from lmray.train.example_values import ExampleValues, write_example_values
-from lmray.train.interrupts import InterruptCheck, StepAbortedError
-from lmray.train.loss_monitor import LossMonitor, raise_divergence
-from lmray.train.micro_batches import BatchSource, MicroBatchCollator
-from lmray.train.objective_metrics import evaluate_objective
-from lmray.train.out_of_memory import catch_oom
-from lmray.train.peak_memory import peak_memory_bytes
-from lmray.train.planning.plan import TrainPlan
-from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.planning.schedule import count_epoch_samples
-from lmray.train.planning.task_validation import make_refusal
-from lmray.train.policy import MicroBatches, StepReport
-from lmray.train.prefetch import Prefetcher
-from lmray.train.task_validation import TaskValidator
-from lmray.train.trained import must_reload_base
+from lmray.train.saving.checkpoint_writer import CheckpointSnapshot, CheckpointWriter, get_best_folder
+from lmray.train.saving.trained import must_reload_base
+from lmray.train.step.micro_batches import BatchSource, MicroBatchCollator
+from lmray.train.step.policy import MicroBatches, StepReport
+from lmray.train.step.prefetch import Prefetcher
+from lmray.train.validation.example_values import ExampleValues, write_example_values
+from lmray.train.validation.objective_metrics import evaluate_objective
+from lmray.train.validation.task_validation import TaskValidator
 
 BASELINE_METRIC = "train.baseline"
 PROMOTION_POLL_S = 0.1

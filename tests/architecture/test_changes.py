@@ -63,7 +63,7 @@ def test_the_last_day_ends_at_the_newest_commit_and_includes_a_merged_branch(git
         ("lmray/components/sharding/fsdp2.py", "distributed/test_fsdp2.py", "on_ray/serve/test_endpoint.py"),
         ("lmray/serve/keys.py", "unit/serve/test_openapi.py", "distributed/test_fsdp2.py"),
         ("lmray/on_ray/runtime_env.py", "on_ray/jobs/test_runtime_env.py", "distributed/test_fsdp2.py"),
-        ("lmray/train/teacher.py", "unit/components/methods/test_distill.py", "unit/serve/test_openapi.py"),
+        ("lmray/train/step/teacher.py", "unit/components/methods/test_distill.py", "unit/serve/test_openapi.py"),
         ("lmray/common/logs.py", "unit/common/test_logs.py", "unit/test_errors.py"),
         ("docs/serving.md", "architecture/test_readme.py", "unit/serve/test_openapi.py"),
     ],

@@ -44,7 +44,7 @@ WITH_FALLBACK = {
     "lmray/scheduling/resources/hardware.py",
     "lmray/store/runs/lease.py",
     "lmray/torch_internals.py",
-    "lmray/train/peak_memory.py",
+    "lmray/train/guards/peak_memory.py",
 }
 
 

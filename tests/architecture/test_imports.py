@@ -152,7 +152,7 @@ for name in (one for layer in sys.argv[1:] if layer in there for one in modules(
             raise
     if "ray" in sys.modules and not brings_ray:
         brings_ray = [name]
-import lmray.on_ray.generate, lmray.on_ray.serve.endpoint, lmray.on_ray.tune.driver, lmray.on_ray.train.driver
+import lmray.on_ray.programs.generate, lmray.on_ray.serve.endpoint, lmray.on_ray.tune.driver, lmray.on_ray.train.driver
 public = [name for name in lmray.__all__ if getattr(lmray, name, None) is not None]
 print(json.dumps({"trains": trains, "brings_ray": brings_ray, "asked": asked, "public": public}))
 """

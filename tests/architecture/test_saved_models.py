@@ -18,7 +18,7 @@ MAY_LOAD = {
     "lmray/models/exporting/_llm_compressor.py": "runs in an environment without lmray",
     "lmray/components/adapters/_whole.py": "reads a checkpoint",
     "lmray/train/model.py": "builds the trainer's model by its plan",
-    "lmray/train/trained.py": "builds the trainer's model again",
+    "lmray/train/saving/trained.py": "builds the trainer's model again",
     "lmray/testing/": "makes reference models",
 }
 MAY_READ_RECORD = {

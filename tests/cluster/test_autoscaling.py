@@ -16,7 +16,7 @@ import pytest
 from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_ID
 
 from lmray.job import ServeJob, SweepJob
-from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
+from lmray.on_ray.dashboard.cluster_state import NODES_PATH, parse_nodes
 from lmray.store.storage.store import run_folder
 from lmray.testing import paced_vllm
 from lmray.testing.jobs import tiny_generate_job, tiny_job

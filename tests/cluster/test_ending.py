@@ -7,7 +7,7 @@ import time
 import pytest
 
 from lmray.launcher.preemption import Notice
-from lmray.on_ray import lease_board
+from lmray.on_ray.leasing import lease_board
 from lmray.store.metrics.events import read_attempts
 from lmray.store.metrics.progress_state import PROGRESS_FILE, count_done_items
 from lmray.store.storage.files import read_json

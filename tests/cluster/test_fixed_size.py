@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from lmray.errors import CapacityError
-from lmray.on_ray import autoscaler, private
+from lmray.on_ray import private
+from lmray.on_ray.dashboard import autoscaler
 from lmray.testing.waiting import wait_until
 from tests.cluster.nodes import choose_ports, make_environment, start_node
 from tests.cluster.test_autoscaling import FAKE_GPUS, FAKE_HEAD_NODE_ID, make_config
@@ -21,7 +22,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixture
 
 PRINT_KIND = """
 import sys
-from lmray.on_ray import autoscaler, private
+from lmray.on_ray import private
+from lmray.on_ray.dashboard import autoscaler
 print(autoscaler.read_autoscaler(private.connect_gcs(sys.argv[1])).is_autoscaled)
 """
 

@@ -13,7 +13,7 @@ import httpx
 import pytest
 from ray.core.generated import gcs_pb2, gcs_service_pb2, gcs_service_pb2_grpc
 
-from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
+from lmray.on_ray.dashboard.cluster_state import NODES_PATH, parse_nodes
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until

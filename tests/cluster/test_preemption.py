@@ -18,8 +18,9 @@ import ray
 from lmray.job import EvaluateJob, FederateJob, PipelineJob, ServeJob, SweepJob
 from lmray.launcher.preemption import Notice
 from lmray.launcher.records import list_record_keys, read_records
-from lmray.on_ray import lease_board, private
+from lmray.on_ray import private
 from lmray.on_ray.jobs.submission import submit
+from lmray.on_ray.leasing import lease_board
 from lmray.store.metrics.events import read_attempts, read_events
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, tiny_generate_job, tiny_job

@@ -17,8 +17,8 @@ from lmray.sweep.record import read_trials
 from lmray.sweep.uncertainty import compare_trials
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.example_values import read_example_values
 from lmray.train.record import EXAMPLE_METRICS, VALIDATION
+from lmray.train.validation.example_values import read_example_values
 from tests import pooling_models
 from tests.contracts.test_methods import RUN_SETTINGS, make_row
 from tests.plugins.fixtures import site, workdir  # noqa: F401  fixtures

@@ -19,7 +19,7 @@ from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import CheckpointError, ConfigError
 from lmray.models.loading.load import load_model
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 
 RATES = {"sgd": 0.5, "lion": 3e-3, "schedule_free_adamw": 3e-2}
 """Learning rates of the optimizers for which 1e-2 is unsuitable."""

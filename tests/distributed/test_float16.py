@@ -8,8 +8,8 @@ import pytest
 
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.policy import Policy
 from lmray.train.program import train
+from lmray.train.step.policy import Policy
 from tests.support.matrix import split_over_workers
 from tests.support.ranks import run_ranks
 from tests.support.torchrun import torchrun_context

@@ -18,9 +18,9 @@ from lmray.store.storage.files import verify_manifest
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train import checkpoint
 from lmray.train.group import GroupContext
 from lmray.train.program import train
+from lmray.train.saving import checkpoint
 from tests.buckets import NO_CLOUD
 from tests.support.ranks import RankDiedError, collect_outcomes, run_ranks, train_ranks, train_until_killed
 from tests.support.torchrun import torchrun_context

@@ -6,7 +6,7 @@ from lmray.context import LocalContext
 from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job
 from lmray.train.program import train
-from lmray.train.trained import TrainedModel
+from lmray.train.saving.trained import TrainedModel
 from tests.support.ranks import run_ranks, train_ranks
 from tests.support.torchrun import torchrun_context
 

@@ -10,7 +10,7 @@ from lmray.store.metrics.events import read_events
 from lmray.store.runs.checkpoints import list_committed
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job
-from lmray.train.interrupts import InterruptCheck
+from lmray.train.guards.interrupts import InterruptCheck
 from lmray.train.program import train
 from tests.pooling_models import make_job, save_model
 from tests.support.ranks import run_ranks, train_ranks

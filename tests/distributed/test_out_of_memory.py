@@ -16,8 +16,8 @@ from lmray.store.metrics.events import read_events
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.policy import Policy
 from lmray.train.program import train
+from lmray.train.step.policy import Policy
 from tests.support.ranks import collect_outcomes, run_ranks
 from tests.support.torchrun import torchrun_context
 

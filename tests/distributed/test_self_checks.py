@@ -26,11 +26,11 @@ from lmray.models.loading.sharded_load import DeferredModel
 from lmray.store.runs.checkpoints import list_committed
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_job
-from lmray.train import save_check
 from lmray.train.callbacks.base import TrainerState
-from lmray.train.checkpoint import load_checkpoint, save_checkpoint, save_weights
 from lmray.train.program import train
-from lmray.train.save_check import check_save
+from lmray.train.saving.checkpoint import load_checkpoint, save_checkpoint, save_weights
+from lmray.train.startup_checks import save_check
+from lmray.train.startup_checks.save_check import check_save
 from tests.support.ranks import run_ranks
 from tests.support.torchrun import torchrun_context
 

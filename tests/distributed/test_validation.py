@@ -6,7 +6,7 @@ import pytest
 
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train.example_values import read_example_values
+from lmray.train.validation.example_values import read_example_values
 from tests.contracts.test_methods import make_row
 from tests.support.ranks import train_ranks
 

@@ -16,7 +16,7 @@ from lmray.store.metrics.events import read_attempts, read_events
 from lmray.store.runs.checkpoints import list_committed
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train import watchdog as hang
+from lmray.train.guards import watchdog as hang
 from lmray.train.program import train
 from tests.support.ranks import collect_outcomes, train_ranks
 from tests.support.torchrun import torchrun_context

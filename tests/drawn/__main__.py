@@ -20,7 +20,7 @@ from typing import TextIO
 import torch
 
 from lmray.models import precision
-from lmray.train import interrupts
+from lmray.train.guards import interrupts
 from tests.drawn.draw import Draw, draw_jobs
 from tests.drawn.stages import walk
 from tests.support.interrupts import NEVER_S

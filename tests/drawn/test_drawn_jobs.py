@@ -78,7 +78,7 @@ def test_an_exported_adapter_that_names_a_base_without_its_added_tokens_is_caugh
 
 @pytest.mark.slow
 def test_a_lost_random_state_is_caught_and_the_command_that_repeats_it_is_printed(monkeypatch, capsys):
-    monkeypatch.setattr("lmray.train.checkpoint.set_rng_state", lambda state, step: None)
+    monkeypatch.setattr("lmray.train.saving.checkpoint.set_rng_state", lambda state, step: None)
     draw = Draw.parse("method=sft adapter=dropout")
     lines = StringIO()
 

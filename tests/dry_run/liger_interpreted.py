@@ -27,11 +27,11 @@ from lmray.models.kernels.folded_lora import FoldedLora
 from lmray.models.kernels.liger import LigerKernels
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.kernel_check import check_kernels
 from lmray.train.model import make_loss_contexts
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.policy import MicroBatches, Policy
+from lmray.train.startup_checks.kernel_check import check_kernels
+from lmray.train.step.policy import MicroBatches, Policy
 from tests.numerics.test_prefix_sharing import make_config, make_model, make_rows
 
 

@@ -24,8 +24,8 @@ from lmray.models import probe_comparison
 from lmray.scheduling.resources.hardware import Machine
 from lmray.testing.families import make_image_bytes
 from lmray.testing.jobs import write_jsonl
-from lmray.train import final_evaluation
 from lmray.train.callbacks.base import TrainerCallback
+from lmray.train.ending import final_evaluation
 from lmray.train.planning.evaluation import merges_on_disk
 from lmray.train.planning.memory import CUDA_OVERHEAD
 from lmray.train.planning.plan import make_plan

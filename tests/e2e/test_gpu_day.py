@@ -22,8 +22,8 @@ import yaml
 from huggingface_hub.constants import HF_HUB_CACHE
 
 from lmray.job import load
-from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
-from lmray.on_ray.queue_state import SERVE_PATH
+from lmray.on_ray.dashboard.cluster_state import NODES_PATH, parse_nodes
+from lmray.on_ray.dashboard.queue_state import SERVE_PATH
 from lmray.store.metrics.events import read_events
 from lmray.testing import paced_vllm
 from lmray.testing.waiting import wait_until

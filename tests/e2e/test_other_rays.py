@@ -13,7 +13,7 @@ import yaml
 from packaging.version import Version
 from ray.job_submission import JobStatus, JobSubmissionClient
 
-from lmray.on_ray.compatibility import OLDEST_RAY
+from lmray.on_ray.connection.compatibility import OLDEST_RAY
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.on_ray.heads import head  # noqa: F401

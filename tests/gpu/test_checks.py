@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from lmray.data.batching.batch import collate
-from lmray.train import micro_batches
+from lmray.train.step import micro_batches
 from tests.gpu.needs import missing
 from tests.homes import make_home
 from tests.support import ranks  # noqa: F401 (its fork server has imported lmray)

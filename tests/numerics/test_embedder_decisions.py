@@ -22,10 +22,10 @@ from lmray.programs import open_local_context, run_program
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, write_jsonl
-from lmray.train import head as head_module
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.pooling import MIN_ROWS_PER_LABEL, sample_head_rows
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.validation import head as head_module
 from tests.pooling_models import (
     add_head,
     load_theirs,

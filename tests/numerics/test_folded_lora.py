@@ -19,7 +19,7 @@ from lmray.models.kernels.folded_lora import FoldedLora
 from lmray.models.loading.load import load_model
 from lmray.testing.families import CONFIGS
 from lmray.train.model import make_loss_contexts
-from lmray.train.policy import MicroBatches, Policy
+from lmray.train.step.policy import MicroBatches, Policy
 from tests.numerics.test_prefix_sharing import make_config, make_model, make_rows
 from tests.twins import MARGIN
 

@@ -33,7 +33,7 @@ from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.testing.jobs import tiny_job
 from lmray.train.planning.plan import make_plan
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 
 TOLERANCE = {torch.float32: 1e-5, torch.bfloat16: 2e-2}
 both_types = pytest.mark.parametrize("dtype", list(TOLERANCE), ids=["float32", "bfloat16"])

@@ -17,7 +17,7 @@ from lmray.evaluate.decisions import read_next_logprobs
 from lmray.evaluate.loss import example_losses, held_out_batches
 from lmray.models.kernels.attention import VARLEN, has_varlen_attention, set_packed_attention
 from lmray.models.rope import RopeScaling
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 from tests.cpu_kernels import use_cpu_kernels
 from tests.numerics.test_prefix_sharing import MODEL_TYPES, SMALL, make_config, make_model, make_rows
 

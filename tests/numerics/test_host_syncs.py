@@ -84,7 +84,7 @@ def count_syncs(rank: int, model: Path, folder: Path, cases: list[str]) -> tuple
         job, counter = tiny_job(model, data, folder / str(number), **settings | CASES[case]), SyncCounter(SYNCS)
         with pytest.MonkeyPatch.context() as patch:
             if case == "scaled":  # this device has no autocast, so only the loss scaling is that of float16
-                patch.setattr("lmray.train.policy.get_compute_dtype", lambda _: torch.float16)
+                patch.setattr("lmray.train.step.policy.get_compute_dtype", lambda _: torch.float16)
             ctx = LocalContext(run_folder(job), scratch=folder / "scratch", device=DEVICE)
             train(job, ctx, callbacks=[counter], until=2)
         found[case] = counter.found

@@ -18,7 +18,7 @@ from lmray.models.kernels.attention import SDPA, VARLEN, has_varlen_attention, s
 from lmray.models.kernels.folded_lora import FoldedLora
 from lmray.models.kernels.kept_attention import KEPT_OPERATORS
 from lmray.train.model import make_loss_contexts
-from lmray.train.policy import MicroBatches, Policy
+from lmray.train.step.policy import MicroBatches, Policy
 from tests.cpu_kernels import use_cpu_kernels
 from tests.numerics.test_prefix_sharing import make_config, make_rows
 

@@ -17,7 +17,7 @@ from lmray.models import layers
 from lmray.models.kernels.attention import FLEX, VARLEN, has_varlen_attention, set_packed_attention
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.train.model import make_loss_contexts
-from lmray.train.policy import MicroBatches, Policy
+from lmray.train.step.policy import MicroBatches, Policy
 from tests.cpu_kernels import use_cpu_kernels
 from tests.numerics.test_prefix_sharing import MODEL_TYPES, SMALL, make_config, make_model, make_rows
 

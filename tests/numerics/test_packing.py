@@ -20,7 +20,7 @@ from lmray.data.tokenization.table import TokenizedExample
 from lmray.evaluate.loss import example_losses, held_out_loss
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 from tests.support.flash_attention import fake_flash_attention
 
 LENGTHS = (17, 9, 23, 5, 12)

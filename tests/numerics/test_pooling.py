@@ -20,7 +20,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 from tests.pooling_models import WIDTH, load_theirs, make_job, make_rows, save_model
 from tests.support.in_process import run_in_process
 
@@ -181,7 +181,7 @@ def test_bfloat16_run_is_scored_again_by_an_evaluation_job(models, tmp_path, kin
 
 
 def test_validation_rows_that_are_sorted_by_class_have_negatives(models, tmp_path, monkeypatch):
-    monkeypatch.setattr("lmray.train.pooling.VALIDATION_ROWS", 4)
+    monkeypatch.setattr("lmray.train.validation.pooling.VALIDATION_ROWS", 4)
     rows = [{"text": row["positive"], "label": str(index // 4)} for index, row in enumerate(make_rows(12))]
     held_out = {"sources": [{"source": str(tmp_path / "rows.jsonl")}], "split": None, "by": None}
     job = make_job(models["encoder"], tmp_path, rows, data__eval=held_out, train__max_steps=1)

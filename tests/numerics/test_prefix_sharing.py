@@ -26,7 +26,7 @@ from lmray.models.ops import packed_attention
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.testing.families import CONFIGS, PROCESSORS, WINDOW
-from lmray.train.policy import MicroBatches, Policy
+from lmray.train.step.policy import MicroBatches, Policy
 
 SMALL = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "pad_token_id": 0}
 SMALL |= {"num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8, "bos_token_id": 1, "eos_token_id": 2}

@@ -28,11 +28,11 @@ from lmray.models.shape import read_shape
 from lmray.scheduling.resources.hardware import Machine
 from lmray.testing.families import CONFIGS, tiny_family_folder
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
-from lmray.train import kernel_check
 from lmray.train.planning.memory import PlannedBatch, estimate_kept_attention_bytes
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.recurrent import find_recurrent_warnings
+from lmray.train.startup_checks import kernel_check
 from tests.cpu_kernels import use_cpu_kernels
 from tests.numerics.test_prefix_sharing import make_config
 

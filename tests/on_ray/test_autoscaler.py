@@ -9,8 +9,8 @@ from unittest import mock
 import pytest
 import requests as http
 
-from lmray.on_ray import autoscaler
-from lmray.on_ray.cluster_state import FIXED_FILE
+from lmray.on_ray.dashboard import autoscaler
+from lmray.on_ray.dashboard.cluster_state import FIXED_FILE
 from lmray.scheduling.queue import NodeSpec
 
 CONFIG = """

@@ -16,7 +16,7 @@ from lmray.job import Resources
 from lmray.launcher.failures import describe_failure, find_lmray_error, unwrap_errors
 from lmray.on_ray import cluster
 from lmray.on_ray.cluster import ClusterResources, RayNode, check_resources, connect_ray, read_cluster_resources
-from lmray.on_ray.environment import read_user_token
+from lmray.on_ray.connection.environment import read_user_token
 from tests.homes import BOOTSTRAP, make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS
 

@@ -18,7 +18,13 @@ from lmray.cli.doctor import run_checks
 from lmray.errors import RemoteError
 from lmray.on_ray import application, preflight, private
 from lmray.on_ray.cluster import connect_ray
-from lmray.on_ray.compatibility import NEWEST_RAY, OLDEST_RAY, OLDEST_RAY_FOR_COMMANDS, check_installed_ray, warn_once
+from lmray.on_ray.connection.compatibility import (
+    NEWEST_RAY,
+    OLDEST_RAY,
+    OLDEST_RAY_FOR_COMMANDS,
+    check_installed_ray,
+    warn_once,
+)
 from lmray.on_ray.jobs import client, command, queue
 from lmray.testing.jobs import tiny_job
 from tests.architecture.source import python
@@ -47,7 +53,8 @@ def test_an_installation_keeps_every_ray_on_which_commands_run(path):
 
 
 def test_the_check_imports_no_ray():
-    code = "import sys, lmray.on_ray.compatibility as c; c.check_installed_ray(); assert 'ray' not in sys.modules"
+    code = "import sys, lmray.on_ray.connection.compatibility as c; c.check_installed_ray()"
+    code += "; assert 'ray' not in sys.modules"
     assert python(code).returncode == 0
 
 

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 from ray._private.internal_api import get_memory_info_reply, get_state_from_address
 
-from lmray.data import parallel
-from lmray.on_ray import data_pool
+from lmray.data.caching import parallel
+from lmray.on_ray.programs import data_pool
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.waiting import wait_until
 from lmray.train.planning.plan import make_plan

@@ -12,8 +12,9 @@ import ray
 from lmray.launcher.failures import log_failure
 from lmray.launcher.state import WorkerFailed
 from lmray.launcher.tracker import reporting_to
-from lmray.on_ray import driver_log, private
-from lmray.on_ray.driver_log import (
+from lmray.on_ray import private
+from lmray.on_ray.workers import driver_log
+from lmray.on_ray.workers.driver_log import (
     flush_replica_messages,
     relay_replica_logs,
     relay_to_driver,

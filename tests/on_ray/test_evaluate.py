@@ -13,7 +13,7 @@ from lmray.config import Document, decode
 from lmray.errors import CapacityError
 from lmray.evaluate.result_cache import result_cache_path
 from lmray.job import EvaluateJob
-from lmray.on_ray.evaluate import evaluate
+from lmray.on_ray.programs.evaluate import evaluate
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
 from lmray.testing.waiting import wait_until
@@ -53,6 +53,6 @@ def test_unwritable_store_fails_before_ray_starts(tiny_model, tiny_data, tmp_pat
     tree = {"name": "e", "storage": str(tmp_path / "file"), "model": {"source": str(tiny_model), "dtype": "float32"}}
     tree |= {"data": {"train": [{"source": str(tiny_data)}], "eval": {"split": 0.25}, "max_length": 256}}
     tree |= {"targets": [{"label": "base"}], "evaluate": {"tasks": ["loss"]}}
-    monkeypatch.setattr("lmray.on_ray.evaluate.connect_ray", lambda: pytest.fail("Ray started"))
+    monkeypatch.setattr("lmray.on_ray.programs.evaluate.connect_ray", lambda: pytest.fail("Ray started"))
     with pytest.raises(CapacityError, match="is a file"):
         evaluate(decode(EvaluateJob, Document("test", tree)))

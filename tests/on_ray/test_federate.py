@@ -14,8 +14,8 @@ from lmray.errors import CapacityError, RemoteError
 from lmray.federate.jobs import get_site_place
 from lmray.federate.record import read_rounds
 from lmray.job import FederateJob
-from lmray.on_ray import federate as on_ray
 from lmray.on_ray.cluster import read_cluster_resources
+from lmray.on_ray.programs import federate as on_ray
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.store import open_store

@@ -18,9 +18,9 @@ from lmray.errors import ArtifactError, ConfigError, Problem
 from lmray.generate.plan import make_plan, output_folder, prepare_generation
 from lmray.generate.program import generate as generate_program
 from lmray.generate.program import generate_in_process
-from lmray.on_ray import generate as on_ray
-from lmray.on_ray.generate import generate
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
+from lmray.on_ray.programs import generate as on_ray
+from lmray.on_ray.programs.generate import generate
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
@@ -107,7 +107,7 @@ def test_a_worker_error_keeps_its_class_and_all_its_problems(job, monkeypatch):
 
 
 def test_preamble_errors_precede_ray_startup(job, monkeypatch):
-    monkeypatch.setattr("lmray.on_ray.generate.connect_ray", lambda: pytest.fail("Ray started"))
+    monkeypatch.setattr("lmray.on_ray.programs.generate.connect_ray", lambda: pytest.fail("Ray started"))
     one = job(name="one", resources__workers=2)
     generate_program(one, make_plan(one, prepare_generation(one)), generate_in_process)
     assert isinstance(generate(one), Result)

@@ -9,9 +9,9 @@ import pytest
 import ray
 
 from lmray.on_ray import metrics
-from lmray.on_ray.gpu_use import GPU_USE_FILE, GpuUse, fetch_gpu_use, split_gpus
+from lmray.on_ray.dashboard.gpu_use import GPU_USE_FILE, GpuUse, fetch_gpu_use, split_gpus
+from lmray.on_ray.dashboard.queue_state import GROUPS_PATH, SERVE_PATH
 from lmray.on_ray.metrics import GpuGauges, RefreshedGauges
-from lmray.on_ray.queue_state import GROUPS_PATH, SERVE_PATH
 from tests.on_ray.test_metrics import recorded  # noqa: F401
 
 

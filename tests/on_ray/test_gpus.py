@@ -9,7 +9,7 @@ import sys
 import pytest
 import ray
 
-from lmray.on_ray.workdir import call_in_workdir
+from lmray.on_ray.workers.workdir import call_in_workdir
 from tests.homes import make_home
 
 FOUR = """

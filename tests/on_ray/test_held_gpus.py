@@ -8,10 +8,11 @@ import pytest
 import ray
 
 from lmray.launcher.state import GpusCounted
-from lmray.on_ray import held_gpus, placement, private
-from lmray.on_ray.held_gpus import count_as_borrowed, count_held_gpus
-from lmray.on_ray.markers import find_driver_markers
-from lmray.on_ray.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
+from lmray.on_ray import placement, private
+from lmray.on_ray.dashboard.markers import find_driver_markers
+from lmray.on_ray.dashboard.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
+from lmray.on_ray.leasing import held_gpus
+from lmray.on_ray.leasing.held_gpus import count_as_borrowed, count_held_gpus
 
 
 def make_group(num_workers, *, state="CREATED", name=""):

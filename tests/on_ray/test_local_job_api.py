@@ -20,7 +20,7 @@ SUBMIT_FROM_A_WORKER = """
 import json, os, subprocess, sys, psutil, ray, requests
 from contextlib import suppress
 from lmray.on_ray.cluster import connect_ray, get_job_api, logger
-from lmray.on_ray.cluster_state import NODES_PATH
+from lmray.on_ray.dashboard.cluster_state import NODES_PATH
 from lmray.on_ray.jobs.client import connect, query_dashboard, start_job
 from lmray.on_ray.jobs.submission import Run
 

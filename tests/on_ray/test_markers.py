@@ -8,9 +8,9 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from lmray.launcher.records import PREEMPTED_KEY
+from lmray.on_ray.dashboard.markers import PREEMPTED_FILE, STARTED_FILE, JobMarkers
+from lmray.on_ray.dashboard.queue_state import QueueReader
 from lmray.on_ray.jobs import queue
-from lmray.on_ray.markers import PREEMPTED_FILE, STARTED_FILE, JobMarkers
-from lmray.on_ray.queue_state import QueueReader
 from lmray.scheduling.admission import QueuedJob
 from lmray.scheduling.queue import Cluster, ResourceRequest
 from tests.on_ray.jobs.test_queue_state import Dashboard

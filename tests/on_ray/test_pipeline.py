@@ -14,9 +14,9 @@ from lmray.context import Result
 from lmray.errors import RemoteError
 from lmray.job import PipelineJob, Promotion, Step
 from lmray.launcher.state import JobRecord
-from lmray.on_ray import pipeline as module
 from lmray.on_ray.jobs.submission import Run
-from lmray.on_ray.pipeline import _LocalCapacity
+from lmray.on_ray.programs import pipeline as module
+from lmray.on_ray.programs.pipeline import _LocalCapacity
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_job

@@ -11,12 +11,14 @@ import ray
 import ray.train
 
 from lmray.launcher.preemption import INBOX_VARIABLE, Notice, NoticeInbox
-from lmray.on_ray import claimant, lease_board, private, reservation
-from lmray.on_ray.claimant import LINGER_S
+from lmray.on_ray import private
+from lmray.on_ray.capacity import claimant, reservation
+from lmray.on_ray.capacity.claimant import LINGER_S
 from lmray.on_ray.gc import remove_submission_files
-from lmray.on_ray.job_leases import WorkerLeases
-from lmray.on_ray.lease_board import is_replica_waiting, make_post_id, read_leases
-from lmray.on_ray.leases import LeaseHolder
+from lmray.on_ray.leasing import lease_board
+from lmray.on_ray.leasing.job_leases import WorkerLeases
+from lmray.on_ray.leasing.lease_board import is_replica_waiting, make_post_id, read_leases
+from lmray.on_ray.leasing.leases import LeaseHolder
 from lmray.on_ray.serve import preemptor
 from lmray.on_ray.serve.preemptor import Preemptor, can_free, list_waiting_replicas
 from lmray.on_ray.train import shrinking

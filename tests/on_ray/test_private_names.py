@@ -25,7 +25,7 @@ from ray.serve.schema import ReplicaState
 from lmray.config.endpoint import Http
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import cluster, private
-from lmray.on_ray.compatibility import has_name
+from lmray.on_ray.connection.compatibility import has_name
 from lmray.on_ray.serve import controller, instance
 from lmray.on_ray.serve.proxy import HAPROXY_VARIABLE
 from lmray.scheduling.queue import Cluster, NodeSpec

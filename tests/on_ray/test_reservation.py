@@ -11,11 +11,11 @@ from ray.util.placement_group import placement_group, remove_placement_group
 
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import Resources
-from lmray.on_ray import reservation, resources
+from lmray.on_ray.capacity import reservation, resources
+from lmray.on_ray.capacity.reservation import report_waiting, reserve, reserve_workers
 from lmray.on_ray.cluster import ClusterResources, RayNode
 from lmray.on_ray.jobs import queue
 from lmray.on_ray.placement import count_workers, get_own_groups, to_options
-from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
 from lmray.on_ray.train.driver import _scaling, train
 from lmray.on_ray.train.rendezvous import find_interface
 from lmray.on_ray.tune.trainable import request_resources

@@ -10,8 +10,8 @@ import ray
 
 from lmray.api.runner.checks import find_machines
 from lmray.errors import CapacityError, RemoteError
-from lmray.on_ray import node_probe, resources
-from lmray.on_ray.resources import probe_machines
+from lmray.on_ray.capacity import node_probe, resources
+from lmray.on_ray.capacity.resources import probe_machines
 from lmray.scheduling.resources.hardware import get_local_machine
 from tests.architecture.source import python
 
@@ -49,9 +49,9 @@ def test_node_is_inspected_again_only_if_its_description_may_have_changed(ray_cl
     changes = {
         "lmray.__version__": "another",
         "sys.executable": "/another/python",
-        "lmray.on_ray.node_probe._identify_torch": lambda: ("reinstalled", 0),
-        "lmray.on_ray.node_probe.list_installed": lambda: ("flash_attn",),
-        "lmray.on_ray.node_probe.read_total_memory": lambda: 1,
+        "lmray.on_ray.capacity.node_probe._identify_torch": lambda: ("reinstalled", 0),
+        "lmray.on_ray.capacity.node_probe.list_installed": lambda: ("flash_attn",),
+        "lmray.on_ray.capacity.node_probe.read_total_memory": lambda: 1,
         "ray.runtime_context.RuntimeContext.get_node_id": lambda context: "another",
         "ray.runtime_context.RuntimeContext.runtime_env": {"image_uri": "another"},
     }
@@ -63,7 +63,7 @@ def test_node_is_inspected_again_only_if_its_description_may_have_changed(ray_cl
 
 
 def test_probe_of_a_known_node_needs_no_torch():
-    assert python("import sys, lmray.on_ray.node_probe; sys.exit('torch' in sys.modules)").returncode == 0
+    assert python("import sys, lmray.on_ray.capacity.node_probe; sys.exit('torch' in sys.modules)").returncode == 0
 
 
 def test_unresponsive_node_is_named(ray_cluster, monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 
 from lmray.evaluate.result_cache import ResultCache, result_cache_path
 from lmray.launcher.preemption import NoticeInbox
-from lmray.on_ray.job_leases import WorkerLeases, count_scoring_progress
+from lmray.on_ray.leasing.job_leases import WorkerLeases, count_scoring_progress
 from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.queue import ResourceRequest
 from lmray.store.metrics.progress_state import PROGRESS_FILE

@@ -11,7 +11,7 @@ from lmray.errors import CapacityError, ConfigError
 from lmray.job import ServeJob
 from lmray.launcher.records import encode_record
 from lmray.launcher.state import JobRecord
-from lmray.on_ray.serve_state import (
+from lmray.on_ray.dashboard.serve_state import (
     MODELS_KEY,
     UNAVAILABLE_KEY,
     DeploymentStatus,

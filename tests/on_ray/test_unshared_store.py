@@ -11,9 +11,9 @@ from lmray.config import Document, decode, dump
 from lmray.errors import UnsharedStoreError
 from lmray.job import EvaluateJob, FederateJob, SweepJob
 from lmray.launcher.failures import unwrap_errors
-from lmray.on_ray.evaluate import evaluate
-from lmray.on_ray.federate import federate
-from lmray.on_ray.generate import generate
+from lmray.on_ray.programs.evaluate import evaluate
+from lmray.on_ray.programs.federate import federate
+from lmray.on_ray.programs.generate import generate
 from lmray.on_ray.train import driver
 from lmray.on_ray.tune.driver import sweep
 from lmray.sweep.record import read_trials

@@ -22,7 +22,7 @@ from lmray.context import Result
 from lmray.job import TrainJob
 from lmray.store.runs.storage import open_run_storage
 from lmray.testing.listening import free_port
-from lmray.train import interrupts
+from lmray.train.guards import interrupts
 from lmray.train.program import train
 from tests.support.interrupts import NEVER_S
 from tests.support.pictures import disable_plots

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable
 
 from lmray.common.heartbeat import HEARTBEAT
-from lmray.train import interrupts
+from lmray.train.guards import interrupts
 
 
 def check_interrupts_always() -> None:

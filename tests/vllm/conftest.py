@@ -35,7 +35,9 @@ def ray_cluster(tmp_path_factory):
         patch.delenv("RAY_ADDRESS", raising=False)
         for name, value in variables.items():
             patch.setenv(name, value)
-        patch.setattr("lmray.on_ray.resources.PROBE_TIMEOUT_S", 300.0)  # both nodes import torch on this one machine
+        patch.setattr(
+            "lmray.on_ray.capacity.resources.PROBE_TIMEOUT_S", 300.0
+        )  # both nodes import torch on this one machine
         cluster = Cluster(initialize_head=True, connect=False, head_node_args={**NODE, "include_dashboard": False})
         try:
             cluster.add_node(**NODE)

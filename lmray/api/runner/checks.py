@@ -53,9 +53,9 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         full: Prepare all of large training data, instead of a sample.
     """
     from lmray.api.runner.kinds import open_data_pool
-    from lmray.data.parallel import use_pool
-    from lmray.data.sampling import sample_large_data
-    from lmray.on_ray.auto_gpus import resolve_auto_gpus
+    from lmray.data.caching.parallel import use_pool
+    from lmray.data.sources.sampling import sample_large_data
+    from lmray.on_ray.capacity.auto_gpus import resolve_auto_gpus
     from lmray.store.runs.kind import check_same_kind
     from lmray.store.runs.owner import name_owner_in_refusals
 
@@ -284,7 +284,7 @@ def _drop_unused_generation(job: TrainJob, sweep: SweepJob, values: Mapping[str,
 
 def check_federate(job: FederateJob, *, cluster: bool, examples: int, is_new: bool = False) -> CheckReport:
     """Each site's work per round, and the resource that limits it."""
-    from lmray.data.sampling import sample_large_data
+    from lmray.data.sources.sampling import sample_large_data
     from lmray.federate.inputs import check_same_inputs
     from lmray.federate.jobs import check_federation
     from lmray.federate.plan import format_plans, plan_sites

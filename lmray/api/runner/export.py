@@ -25,7 +25,7 @@ from lmray.store.audit.log import record
 from lmray.store.metrics.display import display_progress
 from lmray.store.storage.cache_gc import discard_new_models
 from lmray.train.choices import complete_job
-from lmray.train.quantization import export_quantized, find_comparison_sequences
+from lmray.train.ending.quantization import export_quantized, find_comparison_sequences
 
 BYTES_PER_WEIGHT = {"float32": 4, "f32": 4, "q8_0": 1, "fp8": 1, "w8a8": 1, "q4_k_m": 0.5, "w4a16": 0.5}
 """The fewest bytes that a weight of each type takes. A type that is not listed takes two bytes."""

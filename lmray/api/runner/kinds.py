@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from lmray.data.parallel import Pool
+    from lmray.data.caching.parallel import Pool
     from lmray.job import BatchJob, Job, PipelineJob
     from lmray.store.runs.storage import RunStorage
 
@@ -29,13 +29,13 @@ def _lazy(name: str) -> Callable[[], Launcher]:
 
 
 def open_data_pool(job: Job) -> AbstractContextManager[Pool]:
-    """Opens the pool that prepares the large data of `job`; see `lmray.data.parallel`.
+    """Opens the pool that prepares the large data of `job`; see `lmray.data.caching.parallel`.
 
     On a machine with one core and no RAY_ADDRESS, the data is prepared in this process, without Ray.
     """
     if os.cpu_count() == 1 and not os.environ.get("RAY_ADDRESS"):
         return nullcontext(map)
-    from lmray.on_ray.data_pool import open_pool
+    from lmray.on_ray.programs.data_pool import open_pool
 
     return open_pool(job)
 
@@ -78,15 +78,21 @@ class JobKind(NamedTuple):
 
 
 _BATCH_INFERENCE = JobKind(
-    _lazy("lmray.on_ray.generate:generate"), _lazy("lmray.launcher.local.generate:generate"), _list_generate_outputs
+    _lazy("lmray.on_ray.programs.generate:generate"),
+    _lazy("lmray.launcher.local.generate:generate"),
+    _list_generate_outputs,
 )
 JOB_KINDS = {
     "train": JobKind(_lazy("lmray.on_ray.train.driver:train"), _lazy("lmray.launcher.local.train:train")),
-    "evaluate": JobKind(_lazy("lmray.on_ray.evaluate:evaluate"), _lazy("lmray.launcher.local.evaluate:evaluate")),
+    "evaluate": JobKind(
+        _lazy("lmray.on_ray.programs.evaluate:evaluate"), _lazy("lmray.launcher.local.evaluate:evaluate")
+    ),
     "generate": _BATCH_INFERENCE,
     "synthesize": _BATCH_INFERENCE,
     "sweep": JobKind(_lazy("lmray.on_ray.tune.driver:sweep")),
     "serve": JobKind(_lazy("lmray.on_ray.serve.driver:serve")),
-    "federate": JobKind(_lazy("lmray.on_ray.federate:federate")),
-    "pipeline": JobKind(_lazy("lmray.on_ray.pipeline:pipeline"), list_outputs=_list_pipeline_outputs, runs_jobs=True),
+    "federate": JobKind(_lazy("lmray.on_ray.programs.federate:federate")),
+    "pipeline": JobKind(
+        _lazy("lmray.on_ray.programs.pipeline:pipeline"), list_outputs=_list_pipeline_outputs, runs_jobs=True
+    ),
 }

@@ -14,7 +14,7 @@ from lmray.api.runner.restart import plan_next_version, restart_runs
 from lmray.api.runner.select import load_launcher
 from lmray.common.logs import get_logger
 from lmray.context import Result
-from lmray.data.parallel import use_pool
+from lmray.data.caching.parallel import use_pool
 from lmray.errors import RunChangedError
 from lmray.job import Job
 from lmray.job.choices import log_choices
@@ -26,9 +26,9 @@ from lmray.launcher.state import Returned
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import Reporter, report_job, track_unless_supervised
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
-from lmray.on_ray.auto_gpus import count_local_gpus, resolve_auto_gpus
-from lmray.on_ray.compatibility import check_installed_ray
-from lmray.on_ray.environment import joins_existing_cluster
+from lmray.on_ray.capacity.auto_gpus import count_local_gpus, resolve_auto_gpus
+from lmray.on_ray.connection.compatibility import check_installed_ray
+from lmray.on_ray.connection.environment import joins_existing_cluster
 from lmray.store.runs.kind import check_same_kind
 from lmray.store.runs.owner import name_owner_in_refusals
 from lmray.store.runs.storage import open_run_storage
@@ -121,9 +121,9 @@ def _check_release() -> None:
 
     check_installed_ray(warn=False)  # before an import can fail on an old Ray
     from lmray.on_ray.cluster import connect_ray, get_job_api, is_local_ray
+    from lmray.on_ray.dashboard.queue_state import make_fetch
     from lmray.on_ray.jobs.releases import check_release
     from lmray.on_ray.private import get_auth_headers
-    from lmray.on_ray.queue_state import make_fetch
 
     if is_local_ray():
         return

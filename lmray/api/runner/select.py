@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from lmray.api.runner.kinds import JOB_KINDS, Launcher
 from lmray.launcher.spawn import can_pickle
-from lmray.on_ray.compatibility import check_installed_ray
+from lmray.on_ray.connection.compatibility import check_installed_ray
 
 if TYPE_CHECKING:
     from lmray.job import Job

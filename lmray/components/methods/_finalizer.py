@@ -1,5 +1,5 @@
 """The merge as a `ModelFinalizer`, for plug-ins that extend a built-in method's conversion. The built-in methods
-themselves are converted from folder to folder; see `lmray.train.conversion`."""
+themselves are converted from folder to folder; see `lmray.train.saving.conversion`."""
 
 from __future__ import annotations
 

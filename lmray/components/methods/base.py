@@ -45,7 +45,7 @@ StepLosses = Callable[["torch.Tensor", Sequence[int], Mapping[str, "torch.Tensor
 """Given the pooled outputs of all rows of a step, the texts of each row and their `extras`, returns each row's loss."""
 
 
-# Methods lie below `lmray.train` and cannot import it. `lmray.train.policy.Policy` implements this protocol.
+# Methods lie below `lmray.train` and cannot import it. `lmray.train.step.policy.Policy` implements this protocol.
 class Policy(Protocol):
     """The model being trained, as a method sees it."""
 
@@ -305,7 +305,7 @@ class Method(ComponentConfig):
         The finalizer of such a method gets the whole model in memory. The value is False for a method that `slices`.
         """
         hooks = (self.with_head, self.finalizer, self.make_callback)
-        # `lmray.train.conversion` does the work of these modules' hooks, from folder to folder.
+        # `lmray.train.saving.conversion` does the work of these modules' hooks, from folder to folder.
         known = {
             __name__,
             "lmray.components.methods._pooling",

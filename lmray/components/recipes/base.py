@@ -13,8 +13,8 @@ from pydantic import Field, field_validator
 from lmray.config import ComponentConfig
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Example, Prompt
-from lmray.data.group_ids import hash_prompt
 from lmray.data.provenance import read_parents
+from lmray.data.splitting.group_ids import hash_prompt
 
 Turns = tuple[dict[str, Any], ...]
 

@@ -27,7 +27,7 @@ from lmray.components.tasks._labels import ask_for_label, read_asked_label
 from lmray.components.tasks._words import tokenize_answer
 from lmray.config import OneOrMore
 from lmray.data.base import Example, Prompt
-from lmray.data.conversations import normalize_json
+from lmray.data.chat.conversations import normalize_json
 from lmray.data.spec import PromptSource, PromptSpec
 
 Fraction = Annotated[float, Field(gt=0.0, le=1.0)]

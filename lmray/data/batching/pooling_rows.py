@@ -23,8 +23,8 @@ from lmray.data.base import Example
 from lmray.data.batching.batch import PackedDataset, PackedSequence
 from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
 from lmray.data.caching.examples import deduplicate, get_locations, hash_examples
-from lmray.data.group_ids import hash64
 from lmray.data.retrieval import get_query, list_documents, list_positives
+from lmray.data.splitting.group_ids import hash64
 from lmray.data.tokenization.cache import cache_shards, hash_tokenizer
 from lmray.data.tokenization.table import TokenizedExample, TokenShard, TokenTable
 from lmray.data.tokenization.tokenize import CHUNK_EXAMPLES, TokenizedData

@@ -22,11 +22,11 @@ from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.digests import DIGEST_BYTES, ContentSpool, hash_conversation, hash_tokenizer_input
 from lmray.data.caching.entries import map_arrays, save_arrays
 from lmray.data.caching.lazy import LazySequence
+from lmray.data.caching.parallel import decode_json, encode_json
 from lmray.data.caching.row_locations import RowLocations, RowLocationsBuilder
 from lmray.data.chat.contents import list_images
 from lmray.data.images.files import drop_embedded, dump_turns, load_turns
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
-from lmray.data.parallel import decode_json, encode_json
 
 ROWS_FILE = "rows.jsonl"
 INDEX_FILE = "numbers.safetensors"

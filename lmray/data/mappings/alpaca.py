@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.data.base import ChatMapping, DataRow, Example, Prompt
-from lmray.data.cells import read_cell, read_optional_cell, read_reply
+from lmray.data.cells.text import read_cell, read_optional_cell, read_reply
 from lmray.data.chat.turns import Turn, get_text, get_tools, prepend_system, read_history
 
 

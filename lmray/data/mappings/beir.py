@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from lmray.data.base import DataRow, Example, Mapping
+from lmray.data.cells.retrieval_cells import parse_labels, read_document
 from lmray.data.mappings.retrieval import Retrieval
-from lmray.data.retrieval_cells import parse_labels, read_document
 from lmray.errors import DataError
 
 QRELS_COLUMNS = ("query-id", "corpus-id", "score")

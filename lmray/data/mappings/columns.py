@@ -7,7 +7,9 @@ from typing import Any, Literal
 from pydantic import model_validator
 
 from lmray.data.base import ChatMapping, DataRow, Example, Prompt
-from lmray.data.cells import (
+from lmray.data.cells.class_labels import describe_renamed_class, find_choice_index
+from lmray.data.cells.row_choices import read_choices
+from lmray.data.cells.text import (
     ColumnNames,
     Renames,
     find_turns,
@@ -23,9 +25,7 @@ from lmray.data.cells import (
 )
 from lmray.data.chat.contents import read_content
 from lmray.data.chat.turns import Turn, detect_dialect, get_tools, prepend_system, read_turns, strip_completion
-from lmray.data.class_labels import describe_renamed_class, find_choice_index
 from lmray.data.fields import get_field
-from lmray.data.row_choices import read_choices
 
 
 class Columns(ChatMapping):

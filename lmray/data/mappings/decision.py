@@ -9,8 +9,8 @@ from typing import Annotated
 from pydantic import Field, field_validator
 
 from lmray.data.base import DataRow, Example, Mapping, Prompt
-from lmray.data.cells import ColumnNames, Renames, format_names, list_names, read_input, read_label
-from lmray.data.class_labels import describe_renamed_class
+from lmray.data.cells.class_labels import describe_renamed_class
+from lmray.data.cells.text import ColumnNames, Renames, format_names, list_names, read_input, read_label
 from lmray.data.question import MAX_CHOICES, Question, format_choice
 from lmray.data.reasoning import split_reasoning
 from lmray.data.values import parse_bool

@@ -22,10 +22,10 @@ from typing import Any, TypeGuard
 from lmray.data.bad_rows import UnusableRowError
 from lmray.data.base import ChatMapping, DataRow, Example, Prompt
 from lmray.data.chat.contents import read_content
+from lmray.data.chat.conversations import is_same_turn
 from lmray.data.chat.tool_calls import read_calls
 from lmray.data.chat.turn_weights import Turn, strip_weights
 from lmray.data.chat.turns import get_tools, prepend_system, read_column, read_turns, strip_completion
-from lmray.data.conversations import is_same_turn
 from lmray.data.reasoning import split_reasoning
 from lmray.data.values import describe_type, parse_list
 from lmray.errors import DataError

@@ -11,7 +11,7 @@ import re
 from typing import Any, Literal, TypeGuard
 
 from lmray.data.base import ChatMapping, DataRow, Example
-from lmray.data.cells import format_cell
+from lmray.data.cells.text import format_cell
 from lmray.data.chat.turns import (
     Turn,
     check_has_completion,

@@ -8,7 +8,14 @@ from pydantic import Field, model_validator
 
 from lmray.config.writer import to_inline_yaml
 from lmray.data.base import DataRow, Example, Mapping
-from lmray.data.retrieval_cells import is_blank, is_conversation, parse_labels, parse_texts, read_document, read_texts
+from lmray.data.cells.retrieval_cells import (
+    is_blank,
+    is_conversation,
+    parse_labels,
+    parse_texts,
+    read_document,
+    read_texts,
+)
 from lmray.data.values import ERROR_VALUES
 from lmray.errors import DataError
 

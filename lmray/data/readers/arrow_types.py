@@ -1,4 +1,4 @@
-"""Applies `lmray.data.column_types` to rows from Arrow, whose Python values no longer show their column's type."""
+"""Applies `lmray.data.cells.column_types` to rows from Arrow, whose Python values have lost their column's type."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from uuid import UUID
 import numpy as np
 import pyarrow as pa
 
-from lmray.data.column_types import DayFields, FieldPath, cast_for_python, format_scalar, format_times
+from lmray.data.cells.column_types import DayFields, FieldPath, cast_for_python, format_scalar, format_times
 
 _NEEDS_CONVERSION = re.compile(r"float|date|time|duration|decimal|extension")
 """Matches the name of an Arrow type that JSON lacks, at any depth. A float64 is called `double`."""

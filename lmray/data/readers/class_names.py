@@ -9,7 +9,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from lmray.data.class_labels import list_class_names, parse_class_names
+from lmray.data.cells.class_labels import list_class_names, parse_class_names
 from lmray.data.readers.encodings import get_file_type
 from lmray.data.readers.sources import HUB_PREFIX
 from lmray.errors import DataError

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from lmray.common.units import human_bytes
-from lmray.data.column_types import FieldPath
+from lmray.data.cells.column_types import FieldPath
 from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
 from lmray.data.readers.encodings import BLANK, get_file_type, open_utf8
 from lmray.data.readers.partitions import Partition

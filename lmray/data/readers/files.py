@@ -19,8 +19,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from lmray.data.base import DataRow
-from lmray.data.class_labels import parse_class_names
-from lmray.data.column_types import FieldPath
+from lmray.data.cells.class_labels import parse_class_names
+from lmray.data.cells.column_types import FieldPath
 from lmray.data.fields import has_field
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.data.readers.arrow_types import ArrowConverter, collect_day_fields, list_time_columns

@@ -11,7 +11,7 @@ from typing import Any
 import datasets
 
 from lmray.data.base import DataRow
-from lmray.data.class_labels import list_class_names
+from lmray.data.cells.class_labels import list_class_names
 from lmray.data.readers.arrow_types import ArrowConverter, collect_day_fields, list_time_columns
 from lmray.data.readers.files import BATCH_ROWS, drop_nested_nulls, replace_nans
 from lmray.errors import DataError, did_you_mean

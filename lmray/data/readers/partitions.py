@@ -17,7 +17,7 @@ from urllib.parse import unquote
 from lmray.config.paths import is_partition, leave_partitions
 from lmray.data.base import DataRow
 from lmray.data.readers.blocks import RowBlock
-from lmray.data.unused_columns import LIKELY_INPUT
+from lmray.data.readers.unused_columns import LIKELY_INPUT
 from lmray.errors import DataError
 
 NULLS = ("__HIVE_DEFAULT_PARTITION__", "NULL")

@@ -12,7 +12,7 @@ from string import ascii_uppercase
 
 from lmray.data.base import DataRow
 from lmray.data.readers.data_file import DataFile
-from lmray.data.unused_columns import LIKELY_INPUT
+from lmray.data.readers.unused_columns import LIKELY_INPUT
 from lmray.errors import DataError
 
 MAX_HEADER_SEARCH = 20

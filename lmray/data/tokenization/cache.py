@@ -22,8 +22,8 @@ import numpy as np
 import tokenizers
 import transformers
 
-from lmray.data import parallel
 from lmray.data.base import Example
+from lmray.data.caching import parallel
 from lmray.data.caching.entries import get_shard_folder, load_or_build, map_shard_arrays, read_offsets, save_arrays
 from lmray.data.caching.examples import StoredExamples, copy_examples, deduplicate, get_locations, hash_examples
 from lmray.data.chat.control_tokens import get_control_tokens

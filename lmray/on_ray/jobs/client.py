@@ -22,9 +22,9 @@ from ray.job_submission import JobSubmissionClient
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
-from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
-from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
-from lmray.on_ray.environment import read_user_token, restore_variables
+from lmray.on_ray.connection.compatibility import VERSIONS_PATH, check_versions
+from lmray.on_ray.connection.environment import read_user_token, restore_variables
+from lmray.on_ray.dashboard.cluster_state import JOBS_PATH, add_published_metadata
 from lmray.on_ray.jobs.transport import (
     INGRESS_HINT,
     Transport,

@@ -10,7 +10,7 @@ from ray.job_submission import JobStatus, JobSubmissionClient
 import lmray
 from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
-from lmray.on_ray.compatibility import COMMAND_KIND
+from lmray.on_ray.connection.compatibility import COMMAND_KIND
 from lmray.on_ray.jobs.client import convert_api_errors
 from lmray.on_ray.jobs.command import KEPT_S, await_reply, parse_log, start_command
 

@@ -27,14 +27,14 @@ from lmray.common.logs import get_logger
 from lmray.errors import LmrayError, RemoteError, decode_remote_error
 from lmray.launcher.command_line import RAISES_VARIABLE
 from lmray.on_ray import private
-from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
-from lmray.on_ray.compatibility import COMMAND_KIND
-from lmray.on_ray.environment import make_package_environment
+from lmray.on_ray.connection.compatibility import COMMAND_KIND
+from lmray.on_ray.connection.environment import make_package_environment
+from lmray.on_ray.dashboard.autoscaler import read_autoscaler
+from lmray.on_ray.dashboard.cluster_state import NODES_PATH, parse_nodes
+from lmray.on_ray.dashboard.serve_state import SERVE_PATH, suggest_address
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.submission import ENDED, MISSING_PACKAGE_HINT, Run
 from lmray.on_ray.runtime_env import PACKAGE_KEYS, RuntimeEnv, apply_runtime_env, resolve_runtime_env
-from lmray.on_ray.serve_state import SERVE_PATH, suggest_address
 from lmray.scheduling.queue import ResourceRequest
 from lmray.scheduling.releases import VERSION_KEY
 from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor

@@ -24,10 +24,10 @@ import requests
 from lmray.common.units import human_bytes
 from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray import private
+from lmray.on_ray.dashboard.serve_state import LOGS_PATH
 from lmray.on_ray.jobs.client import connect, convert_api_errors
 from lmray.on_ray.jobs.queue import find_log_folder, get_current_submission
 from lmray.on_ray.jobs.submission import Run
-from lmray.on_ray.serve_state import LOGS_PATH
 from lmray.store.metrics.display import display_progress
 from lmray.store.metrics.progress_state import ProgressCallback
 from lmray.store.storage.files import write_lock

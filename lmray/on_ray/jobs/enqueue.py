@@ -14,7 +14,7 @@ from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.state import Described
 from lmray.launcher.tracker import describe_job
 from lmray.on_ray import private
-from lmray.on_ray.autoscaler import read_autoscaler
+from lmray.on_ray.dashboard.autoscaler import read_autoscaler
 from lmray.scheduling.queue import Cluster, ResourceRequest, parse_request
 
 
@@ -47,8 +47,8 @@ def join_queue(
     entry = QueueEntry(request, url, private.get_auth_headers(), read_autoscaler(gcs), job)
     if job.kind != "serve":
         return entry
-    from lmray.on_ray.driver_log import NAMESPACE
-    from lmray.on_ray.serve_state import RECORD_KEY
+    from lmray.on_ray.dashboard.serve_state import RECORD_KEY
+    from lmray.on_ray.workers.driver_log import NAMESPACE
 
     return replace(entry, holds_resources=gcs.internal_kv_exists(RECORD_KEY.format(job.name).encode(), NAMESPACE))
 

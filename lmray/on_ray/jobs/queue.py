@@ -36,14 +36,14 @@ from lmray.launcher.state import Described, JobRecord, Waiting
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.supervisor import OOM_KILL_HINT, ExitInfo
 from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
-from lmray.on_ray.cluster_state import LOG_FILE, RECORD_FILE
-from lmray.on_ray.compatibility import check_installed_ray
+from lmray.on_ray.connection.compatibility import check_installed_ray
+from lmray.on_ray.dashboard.cluster_state import LOG_FILE, RECORD_FILE
+from lmray.on_ray.dashboard.markers import PREEMPTED_FILE, STARTED_FILE, JobMarkers
+from lmray.on_ray.dashboard.queue_state import READ_ERRORS, QueueReader, make_fetch
+from lmray.on_ray.dashboard.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
 from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
 from lmray.on_ray.jobs.releases import check_release
-from lmray.on_ray.markers import PREEMPTED_FILE, STARTED_FILE, JobMarkers
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
-from lmray.on_ray.queue_state import READ_ERRORS, QueueReader, make_fetch
-from lmray.on_ray.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
 from lmray.scheduling.admission import NO_NODES_PREFIX, QueuedJob, QueueState, Turn, find_turn
 from lmray.scheduling.queue import (
     DEQUEUED_MESSAGE,

@@ -13,9 +13,9 @@ import lmray
 from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import RemoteError
 from lmray.on_ray import private
-from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.on_ray.cluster_state import fetch_record
-from lmray.on_ray.environment import make_package_environment
+from lmray.on_ray.connection.environment import make_package_environment
+from lmray.on_ray.dashboard.autoscaler import read_autoscaler
+from lmray.on_ray.dashboard.cluster_state import fetch_record
 from lmray.on_ray.jobs.client import RESPONSE_TIMEOUT_S, connect, convert_api_errors, query_dashboard
 from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.jobs.submission import JOB_VARIABLES

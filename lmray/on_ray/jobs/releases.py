@@ -12,9 +12,9 @@ from typing import Any
 import lmray
 from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
-from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, UNFINISHED_JOBS_PATH, Fetch, fetch_record, get_rows
-from lmray.on_ray.compatibility import COMMAND_KIND
-from lmray.on_ray.queue_state import MODELS_KEY, READ_ERRORS, SERVE_PATH, list_lasting_applications
+from lmray.on_ray.connection.compatibility import COMMAND_KIND
+from lmray.on_ray.dashboard.cluster_state import LMRAY_ENTRYPOINT, UNFINISHED_JOBS_PATH, Fetch, fetch_record, get_rows
+from lmray.on_ray.dashboard.queue_state import MODELS_KEY, READ_ERRORS, SERVE_PATH, list_lasting_applications
 from lmray.scheduling.releases import VERSION_KEY, Workload, explain_other_releases
 
 logger = get_logger(__name__)

@@ -52,7 +52,7 @@ from lmray.launcher.resumption import (
     was_stopped,
 )
 from lmray.launcher.state import JobFiles, JobRecord
-from lmray.on_ray.environment import make_package_environment
+from lmray.on_ray.connection.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.queue import RETRIES_KEY
 from lmray.on_ray.jobs.releases import check_release

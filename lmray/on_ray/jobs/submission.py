@@ -29,7 +29,8 @@ from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.listing import MAX_NAMED, choose_by_name, is_control_job, make_ambiguity_error
 from lmray.launcher.state import JobRecord
 from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, MIN_STOP_WAIT_S, STOP_WAIT_VARIABLE
-from lmray.on_ray.cluster_state import (
+from lmray.on_ray.connection.compatibility import VERSIONS_PATH, check_versions
+from lmray.on_ray.dashboard.cluster_state import (
     LMRAY_ENTRYPOINT,
     NODES_PATH,
     fetch_is_fixed,
@@ -37,12 +38,11 @@ from lmray.on_ray.cluster_state import (
     is_autoscaled,
     parse_nodes,
 )
-from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
+from lmray.on_ray.dashboard.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.on_ray.jobs.client import connect, convert_api_errors, is_unknown_job, query_dashboard, query_jobs, start_job
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
 from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.runtime_env import RuntimeEnvSource, apply_runtime_env, make_image_error, resolve_runtime_env
-from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.scheduling.queue import Cluster, ResourceRequest
 from lmray.scheduling.releases import VERSION_KEY
 from lmray.serve.tracing.environment import warn_of_local_variables
@@ -220,9 +220,9 @@ def submit(
     from lmray.job import ServeJob
     from lmray.launcher.input_files import format_job
     from lmray.launcher.unused_gpus import warn_of_unused_gpus
+    from lmray.on_ray.connection.uploads import make_job_environment
     from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
     from lmray.on_ray.jobs.data_upload import copy_uploads, plan_snapshot_upload, plan_upload
-    from lmray.on_ray.uploads import make_job_environment
 
     runtime_env = resolve_runtime_env(runtime_env, address=address)
     uploads = {}

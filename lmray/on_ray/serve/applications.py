@@ -17,6 +17,8 @@ from ray.serve.schema import ApplicationStatus, ApplicationStatusOverview
 
 from lmray.errors import RemoteError
 from lmray.on_ray import private
+from lmray.on_ray.dashboard.serve_logs import list_replicas
+from lmray.on_ray.dashboard.serve_state import ENGINE, find_phase, has_failed_to_start
 from lmray.on_ray.serve.capacity import has_spare_capacity, to_replica_needs
 from lmray.on_ray.serve.deployments import (
     build_engine_application,
@@ -28,8 +30,6 @@ from lmray.on_ray.serve.deployments import (
 from lmray.on_ray.serve.instance import POLL_S, QUIET, START_ERRORS, STOP_TIMEOUT_S
 from lmray.on_ray.serve.phases import PhaseReporter, read_replica_phase
 from lmray.on_ray.serve.records import EndpointRecord
-from lmray.on_ray.serve_logs import list_replicas
-from lmray.on_ray.serve_state import ENGINE, find_phase, has_failed_to_start
 from lmray.scheduling.autoscaling import START_TIMEOUT_S, compute_shutdown_timeout_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.fleet.stages import record_last_served

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 from lmray.errors import CapacityError
 from lmray.job.serve import ServeJob, SingleModelJob
+from lmray.on_ray.capacity.reservation import reserve
 from lmray.on_ray.cluster import is_local_ray, read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import count_workers
-from lmray.on_ray.reservation import reserve
 from lmray.on_ray.serve.preemptor import MINIMUM_RESERVATION, can_free
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, find_wait_reason
 from lmray.serve.prepare import locate_model_errors

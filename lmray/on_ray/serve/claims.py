@@ -15,7 +15,7 @@ import ray
 
 from lmray.errors import RemoteError
 from lmray.on_ray import private
-from lmray.on_ray.driver_log import NAMESPACE
+from lmray.on_ray.workers.driver_log import NAMESPACE
 
 POLL_S = 0.2
 _ENDPOINTS = "endpoint/"

@@ -9,7 +9,8 @@ from typing import Any
 
 import ray
 
-from lmray.on_ray import lease_board, private
+from lmray.on_ray import private
+from lmray.on_ray.leasing import lease_board
 from lmray.on_ray.serve.haproxy import edit_template_for_node
 from lmray.on_ray.serve.proxy import HAPROXY_VARIABLE
 from lmray.scheduling.autoscaling import TokenPolicy, count_first_replicas

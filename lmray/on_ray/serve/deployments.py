@@ -15,13 +15,21 @@ from ray.serve.config import AutoscalingConfig, AutoscalingPolicy, RequestRouter
 import lmray
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.on_ray.cluster import find_head, read_cluster
+from lmray.on_ray.dashboard.serve_state import (
+    ENGINE,
+    ENGINES_KEY,
+    GATEWAY,
+    MODELS_KEY,
+    STAGES_KEY,
+    UNAVAILABLE_KEY,
+    VERSIONS_KEY,
+)
 from lmray.on_ray.placement import MARKER_SHARE, to_bundle, to_options
 from lmray.on_ray.private import HEAD_NODE_RESOURCE, set_deployment_version
 from lmray.on_ray.serve.capacity import has_spare_capacity, to_gateway_needs, to_replica_needs
 from lmray.on_ray.serve.gateways import Gateway, GatewayModel
 from lmray.on_ray.serve.replicas import EngineReplica
 from lmray.on_ray.serve.routing import AdapterRouter
-from lmray.on_ray.serve_state import ENGINE, ENGINES_KEY, GATEWAY, MODELS_KEY, STAGES_KEY, UNAVAILABLE_KEY, VERSIONS_KEY
 from lmray.scheduling.autoscaling import (
     START_TIMEOUT_S,
     TokenPolicy,

@@ -27,7 +27,7 @@ from lmray.launcher.state import StopRequested
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import get_reporter, report_job
 from lmray.on_ray.cluster import connect_ray
-from lmray.on_ray.environment import joins_existing_cluster
+from lmray.on_ray.connection.environment import joins_existing_cluster
 from lmray.on_ray.serve.capacity import resolve_gpus
 from lmray.on_ray.serve.mailbox import DriverCommand, receive_commands
 from lmray.on_ray.serve.preflight import Plans, start_preflight

@@ -25,8 +25,8 @@ from lmray.job import EvaluateJob, ServeJob
 from lmray.launcher.failures import describe_failure
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.on_ray.cluster import get_job_api
-from lmray.on_ray.compatibility import check_installed_ray
-from lmray.on_ray.driver_log import relay_replica_logs
+from lmray.on_ray.connection.compatibility import check_installed_ray
+from lmray.on_ray.dashboard.serve_state import Details, check_address, format_url, is_deployed, make_running_error
 from lmray.on_ray.serve.applications import ServeApplications, remove_endpoint
 from lmray.on_ray.serve.capacity import await_nodes, resolve_gpus, size_replicas
 from lmray.on_ray.serve.claims import Claim, get_driver_id
@@ -49,7 +49,7 @@ from lmray.on_ray.serve.preflight import (
 )
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve.waits import WaitReporter
-from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
+from lmray.on_ray.workers.driver_log import relay_replica_logs
 from lmray.scheduling.queue import ResourceRequest
 from lmray.serve.fallbacks import keep_planned_models
 from lmray.serve.first_promotion import initialize_stages
@@ -358,7 +358,7 @@ def evaluate_unreserved(job: EvaluateJob, *, ended: Callable[[], bool]) -> Resul
         if free < requested:
             hint = "leave a GPU free of replicas, or evaluate on CPUs"
             raise CapacityError("resources.gpus_per_worker", f"{requested} requested, {free} free", hint=hint)
-    from lmray.on_ray.evaluate import evaluate  # imports torch
+    from lmray.on_ray.programs.evaluate import evaluate  # imports torch
 
     return evaluate(job, progress=False, reserves=False, should_stop=ended)
 

@@ -16,8 +16,8 @@ from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.inference.engines._remote.process import ServerProcess, find_free_port
 from lmray.inference.engines.base import EngineConfig, Placement
 from lmray.launcher.failures import describe_failure, find_lmray_error
-from lmray.on_ray.driver_log import relay_to_endpoint
-from lmray.on_ray.gpus import hide_unassigned_gpus
+from lmray.on_ray.workers.driver_log import relay_to_endpoint
+from lmray.on_ray.workers.gpus import hide_unassigned_gpus
 from lmray.scheduling.resources.torch_process import open_torch_process
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import ServePlan

@@ -19,11 +19,11 @@ from ray.serve.handle import DeploymentHandle
 from lmray.config.endpoint import Gateways
 from lmray.errors import ConfigError
 from lmray.launcher.supervised import pause_gc
-from lmray.on_ray.driver_log import relay_to_endpoint
+from lmray.on_ray.dashboard.serve_state import ENGINE, GATEWAY, GATEWAY_FILE
 from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.on_ray.serve.phases import publish_file
-from lmray.on_ray.serve_state import ENGINE, GATEWAY, GATEWAY_FILE
+from lmray.on_ray.workers.driver_log import relay_to_endpoint
 from lmray.scheduling.autoscaling import START_TIMEOUT_S
 from lmray.scheduling.gateways import CORES_METRIC, CpuMeter
 from lmray.scheduling.resources.torch_process import hide_torch_from_transformers

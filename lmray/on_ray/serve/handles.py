@@ -20,9 +20,9 @@ from lmray.inference.engines.base import Request, TokenEvent
 from lmray.inference.protocol.failures import StarvedError
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.on_ray import private
+from lmray.on_ray.dashboard.serve_state import has_failed_to_start, is_draining
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
 from lmray.on_ray.serve.waits import count_starved_replicas
-from lmray.on_ray.serve_state import has_failed_to_start, is_draining
 from lmray.scheduling.autoscaling import START_TIMEOUT_S
 from lmray.serve.fleet.request_queue import MIN_WAIT_S, RequestQueue
 from lmray.serve.fleet.startup import StartupWatch, make_start_error

@@ -15,10 +15,10 @@ from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
 from lmray.inference.engines.vllm import Vllm
 from lmray.job import ServeJob
+from lmray.on_ray.capacity.reservation import reserve
 from lmray.on_ray.cluster import is_local_ray, read_cluster
 from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import list_live_nodes
-from lmray.on_ray.reservation import reserve
 from lmray.scheduling.queue import ResourceRequest
 from lmray.serve.engine_choice import Availability, find_availability, get_preferred_engine
 from lmray.serve.plan import ServePlan

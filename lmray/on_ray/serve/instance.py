@@ -22,11 +22,11 @@ from lmray.errors import CapacityError, RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray import private
 from lmray.on_ray.cluster import is_local_ray, read_cluster
-from lmray.on_ray.driver_log import NAMESPACE
+from lmray.on_ray.dashboard.serve_state import check_address
 from lmray.on_ray.serve.claims import Claim, has_endpoint_drivers
 from lmray.on_ray.serve.haproxy import check_template
 from lmray.on_ray.serve.proxy import build_controller_environment, should_use_haproxy
-from lmray.on_ray.serve_state import check_address
+from lmray.on_ray.workers.driver_log import NAMESPACE
 from lmray.serve.access import check_port
 
 POLL_S = 0.1

@@ -9,8 +9,8 @@ from typing import Any, Literal
 
 from lmray.errors import LmrayError, decode_error, encode_error
 from lmray.on_ray import private
-from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve.claims import Claim, get_driver_id
+from lmray.on_ray.workers.driver_log import NAMESPACE
 from lmray.store.audit.log import get_default_actor
 
 

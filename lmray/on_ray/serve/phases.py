@@ -19,9 +19,9 @@ import ray
 from lmray.common.logs import get_logger
 from lmray.launcher.tracker import get_reporter
 from lmray.on_ray import private
-from lmray.on_ray.driver_log import NAMESPACE
-from lmray.on_ray.serve_logs import ReplicaPlace
-from lmray.on_ray.serve_state import WaitStatus, format_phase, get_driver_file
+from lmray.on_ray.dashboard.serve_logs import ReplicaPlace
+from lmray.on_ray.dashboard.serve_state import WaitStatus, format_phase, get_driver_file
+from lmray.on_ray.workers.driver_log import NAMESPACE
 from lmray.store.metrics.progress_state import ProgressState
 from lmray.store.storage.files import write_atomic
 

@@ -16,17 +16,18 @@ from typing import Any
 
 from ray.util.placement_group import placement_group_table
 
-from lmray.on_ray import lease_board, private
-from lmray.on_ray.claimant import Claimant
-from lmray.on_ray.lease_board import EndpointPost
-from lmray.on_ray.leases import keep_posting
-from lmray.on_ray.queue_state import (
+from lmray.on_ray import private
+from lmray.on_ray.capacity.claimant import Claimant
+from lmray.on_ray.dashboard.queue_state import (
     list_deployments,
     list_lasting_applications,
     list_replica_parts,
     read_replica_request,
     to_worker_request,
 )
+from lmray.on_ray.leasing import lease_board
+from lmray.on_ray.leasing.lease_board import EndpointPost
+from lmray.on_ray.leasing.leases import keep_posting
 from lmray.scheduling.allocation import Allocation
 from lmray.scheduling.preemption import Lease, PendingReplica, Rank, ReplicaWait
 from lmray.scheduling.queue import ResourceRequest

@@ -20,7 +20,7 @@ from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.spawn import can_pickle, start_in_subprocess
 from lmray.launcher.supervised import pause_gc
 from lmray.on_ray.cluster import read_cluster
-from lmray.on_ray.environment import joins_existing_cluster
+from lmray.on_ray.connection.environment import joins_existing_cluster
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.serve.installed import Installed, survey_engines
 from lmray.scheduling.queue import NodeSpec

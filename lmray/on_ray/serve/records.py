@@ -12,8 +12,8 @@ from ray.cloudpickle import cloudpickle
 import lmray
 from lmray.common.logs import get_logger
 from lmray.on_ray import private
-from lmray.on_ray.driver_log import NAMESPACE
-from lmray.on_ray.serve_state import RECORD_KEY
+from lmray.on_ray.dashboard.serve_state import RECORD_KEY
+from lmray.on_ray.workers.driver_log import NAMESPACE
 
 if TYPE_CHECKING:
     from lmray.serve.fleet.rolling_update import EndpointState

@@ -18,14 +18,14 @@ from lmray.errors import ConfigError, LmrayError, RemoteError, did_you_mean
 from lmray.job import ServeJob
 from lmray.launcher.input_files import format_job
 from lmray.launcher.job_files import JOB_FILE
-from lmray.on_ray import serve_state
-from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
+from lmray.on_ray.dashboard import serve_state
+from lmray.on_ray.dashboard.cluster_state import JOBS_PATH, add_published_metadata
+from lmray.on_ray.dashboard.serve_logs import ProcessLog, read_logs
+from lmray.on_ray.dashboard.serve_state import SERVE_PATH, EndpointStatus
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.client import connect, query_dashboard
 from lmray.on_ray.jobs.command import call_command
 from lmray.on_ray.jobs.submission import ENDED, POLL_S, Run, submit
-from lmray.on_ray.serve_logs import ProcessLog, read_logs
-from lmray.on_ray.serve_state import SERVE_PATH, EndpointStatus
 
 EXIT_TIMEOUT_S = 30.0
 PHASE_INTERVAL_S = 1.0

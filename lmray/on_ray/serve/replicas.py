@@ -20,12 +20,12 @@ from lmray.errors import LmrayError
 from lmray.inference.engines.base import EngineConfig, Placement, PoolingInputs, Request, SamplingParams, TokenEvent
 from lmray.launcher.supervised import pause_gc
 from lmray.models.loading.source import ARTIFACT_PREFIX
-from lmray.on_ray.driver_log import flush_replica_messages, relay_to_endpoint
-from lmray.on_ray.gpus import hide_unassigned_gpus
+from lmray.on_ray.dashboard.serve_state import ENGINE_LOG_FILE
 from lmray.on_ray.serve.followers import Followers
 from lmray.on_ray.serve.pending_loads import PendingLoad
 from lmray.on_ray.serve.phases import find_log_folder, write_replica_phase
-from lmray.on_ray.serve_state import ENGINE_LOG_FILE
+from lmray.on_ray.workers.driver_log import flush_replica_messages, relay_to_endpoint
+from lmray.on_ray.workers.gpus import hide_unassigned_gpus
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.coalesce import coalesce_events
 from lmray.serve.replica.live import LiveEngine

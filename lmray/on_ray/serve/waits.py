@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable, Mapping
 
 from lmray.on_ray import private
-from lmray.on_ray.driver_log import NAMESPACE
+from lmray.on_ray.dashboard.serve_state import WaitStatus
 from lmray.on_ray.serve.phases import PhaseReporter
-from lmray.on_ray.serve_state import WaitStatus
+from lmray.on_ray.workers.driver_log import NAMESPACE
 from lmray.scheduling.preemption import ReplicaWait
 from lmray.scheduling.queue import ResourceRequest
 

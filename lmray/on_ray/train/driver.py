@@ -34,35 +34,35 @@ from lmray.launcher.preamble import TrainPreamble, lock_run
 from lmray.launcher.records import decode_record
 from lmray.launcher.retries import Ending, FailureCounts, decide_restart
 from lmray.launcher.supervisor import STOPPING_MESSAGE
+from lmray.on_ray.capacity.reservation import report_waiting, reserve, reserve_workers
+from lmray.on_ray.capacity.resources import probe_machines
 from lmray.on_ray.cluster import connect_ray
-from lmray.on_ray.cluster_state import RECORD_FILE
-from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
-from lmray.on_ray.environment import joins_existing_cluster
-from lmray.on_ray.job_leases import count_scoring_progress, offer_workers
-from lmray.on_ray.markers import JobMarkers, find_driver_markers
+from lmray.on_ray.connection.environment import joins_existing_cluster
+from lmray.on_ray.dashboard.cluster_state import RECORD_FILE
+from lmray.on_ray.dashboard.markers import JobMarkers, find_driver_markers
+from lmray.on_ray.leasing.job_leases import count_scoring_progress, offer_workers
 from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
 from lmray.on_ray.private import make_trainer
-from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
-from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.train.context import RayContext
 from lmray.on_ray.train.out_of_memory import AbortOnOom, LogFailures
 from lmray.on_ray.train.rendezvous import RendezvousConfig, finish_imports
 from lmray.on_ray.train.rollout_workers import RolloutClient, start_rollout_workers
 from lmray.on_ray.train.shrinking import Shrinker, count_unpromised_workers
-from lmray.on_ray.workdir import call_in_workdir
+from lmray.on_ray.workers.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
+from lmray.on_ray.workers.workdir import call_in_workdir
 from lmray.scheduling.queue import ResourceRequest, to_request
 from lmray.scheduling.resources.cuda import select_device
 from lmray.store.metrics.events import read_attempts, read_events
 from lmray.store.metrics.progress_state import count_done_items
 from lmray.store.runs.marker import StoreMarker, mark_store
 from lmray.store.runs.storage import RunStorage, open_run_storage
+from lmray.train.ending.handover import Handover
 from lmray.train.group import join_process_group
-from lmray.train.handover import Handover
+from lmray.train.guards.watchdog import make_hang_error
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.program import train as train_program
 from lmray.train.record import TRIAL_FILE
 from lmray.train.trainer import Promote
-from lmray.train.watchdog import make_hang_error
 
 logger = get_logger(__name__)
 

@@ -10,7 +10,7 @@ from ray.train import UserCallback
 
 from lmray.errors import OutOfMemoryError
 from lmray.launcher.failures import find_lmray_error, format_report, log_rank_failures
-from lmray.on_ray.driver_log import relay_to_driver
+from lmray.on_ray.workers.driver_log import relay_to_driver
 
 
 class AbortOnOom(UserCallback):

@@ -18,9 +18,9 @@ from ray.exceptions import RayActorError
 from lmray.common.logs import get_logger
 from lmray.errors import LmrayError, RemoteError
 from lmray.job import TrainJob
-from lmray.on_ray.driver_log import relay_to_driver
 from lmray.on_ray.placement import to_options
-from lmray.on_ray.workdir import call_in_workdir
+from lmray.on_ray.workers.driver_log import relay_to_driver
+from lmray.on_ray.workers.workdir import call_in_workdir
 from lmray.scheduling.queue import to_rollout_request
 from lmray.scheduling.resources.cuda import select_device
 from lmray.train.planning.plan import TrainPlan

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from lmray.common.logs import get_logger
 from lmray.launcher.preemption import Notice, describe_claimant
 from lmray.launcher.retries import NoticeState
-from lmray.on_ray.lease_board import is_replica_waiting
+from lmray.on_ray.leasing.lease_board import is_replica_waiting
 from lmray.on_ray.placement import count_workers, remove_leaked_groups
 from lmray.scheduling.queue import ResourceRequest
 from lmray.store.runs.storage import RunStorage

@@ -21,9 +21,10 @@ from ray.util.placement_group import PlacementGroup, remove_placement_group
 from lmray.launcher.preemption import Notice, describe_claimant, find_inbox
 from lmray.launcher.state import SaveCostEstimated
 from lmray.launcher.tracker import get_reporter
-from lmray.on_ray import lease_board, private
-from lmray.on_ray.held_gpus import count_as_held
-from lmray.on_ray.leases import LeaseHolder, hold_leases
+from lmray.on_ray import private
+from lmray.on_ray.leasing import lease_board
+from lmray.on_ray.leasing.held_gpus import count_as_held
+from lmray.on_ray.leasing.leases import LeaseHolder, hold_leases
 from lmray.on_ray.tune.mailbox import Mailbox
 from lmray.on_ray.tune.room import Room
 from lmray.on_ray.tune.trainable import TRIAL_KEY, needs_ray_train

@@ -23,20 +23,20 @@ from lmray.errors import CapacityError
 from lmray.job import EvaluateJob, Resources, SweepJob
 from lmray.job.space import with_values
 from lmray.models.registration import Verification
+from lmray.on_ray.capacity.reservation import read_capacity, report_waiting, reserve
+from lmray.on_ray.capacity.resources import probe_machines
 from lmray.on_ray.cluster import check_resources, connect_ray
-from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
-from lmray.on_ray.environment import joins_existing_cluster
-from lmray.on_ray.held_gpus import post_task_gpus
+from lmray.on_ray.connection.environment import joins_existing_cluster
+from lmray.on_ray.dashboard.worker_logs import WORKERS_VARIABLE
+from lmray.on_ray.leasing.held_gpus import post_task_gpus
 from lmray.on_ray.metrics import SweepGauges
 from lmray.on_ray.placement import to_options
-from lmray.on_ray.reservation import read_capacity, report_waiting, reserve
-from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.tune import tuner
 from lmray.on_ray.tune.borrowing import borrow
 from lmray.on_ray.tune.searchers import check_searcher, make_proposer
 from lmray.on_ray.tune.trainable import Program, SweepTrial, needs_ray_train
-from lmray.on_ray.workdir import call_in_workdir
-from lmray.on_ray.worker_logs import WORKERS_VARIABLE
+from lmray.on_ray.workers.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
+from lmray.on_ray.workers.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
 from lmray.scheduling.admission import DRIVER_BYTES, count_max_drivers
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, to_request

@@ -12,8 +12,8 @@ from typing import Any, Literal
 import ray
 
 from lmray.on_ray import private
-from lmray.on_ray.driver_log import NAMESPACE
-from lmray.on_ray.queue_state import to_worker_request
+from lmray.on_ray.dashboard.queue_state import to_worker_request
+from lmray.on_ray.workers.driver_log import NAMESPACE
 from lmray.scheduling.endpoints import Replica
 
 Topic = Literal["group", "driver", "workers", "actors", "has_stepped", "save_cost_s", "reached", "until"]

@@ -12,11 +12,12 @@ import ray
 from ray.util.placement_group import placement_group_table
 
 from lmray.common.logs import get_logger
-from lmray.on_ray import lease_board, private
+from lmray.on_ray import private
 from lmray.on_ray.cluster import get_job_api, read_cluster
-from lmray.on_ray.leases import LeaseHolder
+from lmray.on_ray.dashboard.queue_state import QueueReader, make_fetch, to_worker_request
+from lmray.on_ray.leasing import lease_board
+from lmray.on_ray.leasing.leases import LeaseHolder
 from lmray.on_ray.placement import list_group_workers, read_free_nodes
-from lmray.on_ray.queue_state import QueueReader, make_fetch, to_worker_request
 from lmray.on_ray.tune.mailbox import Mailbox
 from lmray.scheduling.queue import NodeSpec, ResourceRequest
 from lmray.sweep.concurrency import count_fitting_trials, is_blocked, release_workers, share_with_queue

@@ -24,15 +24,15 @@ from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, UnsharedStoreError
 from lmray.job import Resources, SweepJob, TrainJob
 from lmray.job.space import with_values
-from lmray.on_ray.auto_gpus import resolve_auto_gpus
-from lmray.on_ray.compatibility import check_installed_ray
-from lmray.on_ray.driver_log import relay_to_driver
-from lmray.on_ray.environment import joins_existing_cluster
+from lmray.on_ray.capacity.auto_gpus import resolve_auto_gpus
+from lmray.on_ray.connection.compatibility import check_installed_ray
+from lmray.on_ray.connection.environment import joins_existing_cluster
+from lmray.on_ray.dashboard.worker_logs import WORKERS_VARIABLE
 from lmray.on_ray.placement import to_bundle
 from lmray.on_ray.tune.mailbox import Mailbox
 from lmray.on_ray.tune.train_run import TrainRun
-from lmray.on_ray.workdir import call_in_workdir
-from lmray.on_ray.worker_logs import WORKERS_VARIABLE
+from lmray.on_ray.workers.driver_log import relay_to_driver
+from lmray.on_ray.workers.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
 from lmray.scheduling.queue import to_request
 from lmray.scheduling.resources.hardware import Machine, freeze_gc
@@ -119,7 +119,7 @@ class SweepTrial(_Training):
     sweep: ClassVar[SweepJob]
     default_cpus: ClassVar[int]
     workers_file: ClassVar[str] = ""
-    """Where the driver of a trial on Ray Train lists its workers; see `lmray.on_ray.worker_logs`."""
+    """Where the driver of a trial on Ray Train lists its workers; see `lmray.on_ray.dashboard.worker_logs`."""
 
     @classmethod
     def default_resource_request(cls, config: dict[str, Any]) -> tune.PlacementGroupFactory:

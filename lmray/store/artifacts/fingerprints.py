@@ -1,8 +1,8 @@
 """The fingerprints of the turns that a version was trained on, in `artifacts/NAME/fingerprints/ID.bin`.
 
 They lie beside the version, so they are no part of its id, and no export has them. A file holds 8 bytes for each turn
-of the version's own training; see `lmray.data.fingerprints`. The registry keeps the versions that a version continues,
-so their fingerprints are not copied.
+of the version's own training; see `lmray.data.splitting.fingerprints`. The registry keeps the versions that a version
+continues, so their fingerprints are not copied.
 """
 
 from __future__ import annotations

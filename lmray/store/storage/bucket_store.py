@@ -46,7 +46,7 @@ LOW_MEMORY_PART_BYTES = 5 * 2**20
 """The part size after `limit_memory`. S3 accepts no smaller parts."""
 LOW_MEMORY_CONNECTIONS = 2
 SMALL_UPLOAD_BYTES = 256 * 2**10
-"""Up to this size an upload is an ordinary request, which READ_TIMEOUT limits; larger ones are at the end of this file."""
+"""Up to this size an upload is an ordinary request, which READ_TIMEOUT limits. This file ends with larger ones."""
 READ_TIMEOUT = "30s"
 MAX_COPY_BYTES = 5 * 10**9
 """The largest object that S3 copies in one request."""

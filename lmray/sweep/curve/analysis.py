@@ -21,7 +21,7 @@ from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json
 from lmray.sweep.curve.forecast import FLAT_FRACTION, CurveFit, Interval, fit_curve, widen_curve
 from lmray.sweep.record import Trial
-from lmray.train.example_values import read_example_values
+from lmray.train.validation.example_values import read_example_values
 
 
 @dataclass(frozen=True)

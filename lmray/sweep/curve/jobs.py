@@ -22,10 +22,10 @@ from lmray.sweep.record import read_trials
 from lmray.sweep.trial_jobs import make_trial_job
 from lmray.sweep.trials import TrialStore
 from lmray.train.choices import choose_values
-from lmray.train.example_values import read_example_values
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.record import PLAN, VALIDATION
+from lmray.train.validation.example_values import read_example_values
 
 MIN_TRAIN_EXAMPLES = 32
 MIN_EVAL_EXAMPLES = 10

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.data.base import DataRow, Mapping
-from lmray.data.guess import find_example, find_roles, guess_table, take_sample
+from lmray.data.guessing.guess import find_example, find_roles, guess_table, take_sample
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.text import Text

@@ -14,7 +14,7 @@ from openpyxl.cell import WriteOnlyCell
 from openpyxl.cell.cell import ILLEGAL_CHARACTERS_RE
 
 from lmray.data.base import DataRow
-from lmray.data.cells import read_input
+from lmray.data.cells.text import read_input
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.readers.files import read_rows
 from lmray.errors import DataError

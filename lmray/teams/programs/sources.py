@@ -11,9 +11,10 @@ from typing import Any
 
 from lmray.config import dump
 from lmray.data.base import ChatMapping, DataRow, Mapping
-from lmray.data.cells import list_names
-from lmray.data.detect import HEAD_ROWS, find_format
-from lmray.data.guess import (
+from lmray.data.cells.spellings import quote_labels
+from lmray.data.cells.text import list_names
+from lmray.data.guessing.decisions import apply_labels
+from lmray.data.guessing.guess import (
     SHEET_FIELD,
     GuessedSource,
     describe_columns,
@@ -25,15 +26,14 @@ from lmray.data.guess import (
     read_head,
     take_sample,
 )
-from lmray.data.guess_decisions import apply_labels
+from lmray.data.guessing.own_split import find_own_split, find_ratings, inspect_held_out
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.text import Text
-from lmray.data.own_split import find_own_split, find_ratings, inspect_held_out
+from lmray.data.sources.detect import HEAD_ROWS, find_format
 from lmray.data.spec import READER_FIELDS, DataSource
-from lmray.data.spellings import quote_labels
 from lmray.errors import DataError
 from lmray.teams.fine_tuning.request import DataColumns, FineTuningRequest
 

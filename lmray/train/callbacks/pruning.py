@@ -21,14 +21,14 @@ from lmray.errors import DivergenceError
 from lmray.job import TrainJob
 from lmray.train import shared
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
-from lmray.train.loss_monitor import raise_divergence
-from lmray.train.micro_batches import MicroBatchCollator, Rows
+from lmray.train.guards.loss_monitor import raise_divergence
 from lmray.train.planning.calibration import SEED_OFFSET
 from lmray.train.planning.memory import get_search_batch_size
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.policy import MicroBatches
 from lmray.train.record import append_step_line
+from lmray.train.step.micro_batches import MicroBatchCollator, Rows
+from lmray.train.step.policy import MicroBatches
 
 NUM_LOG_LINES = 100
 """Approximate number of steps of the mask search that are logged: enough for a plot."""

@@ -18,13 +18,13 @@ from lmray.config.plugins import get_plugin
 from lmray.data.bad_rows import SkippedRows, describe_first_rows
 from lmray.data.chat.template import TOOL_CALLS, drops_speaker_names
 from lmray.data.examples import DatasetSplits
+from lmray.data.readers.unused_columns import LIKELY_INPUT
 from lmray.data.replay import ReplaySample, describe_replay
 from lmray.data.responses import HINT as RESPONSE_HINT
 from lmray.data.responses import find_response_problem, find_response_warning
-from lmray.data.sampling import SAMPLE_HINT
+from lmray.data.sources.sampling import SAMPLE_HINT
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
-from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.inference.protocol.tool_formats import get_tool_format
 from lmray.job import TrainJob
 from lmray.job.groups import list_group_columns

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from lmray.components.tasks._labels import LabelTask
+from lmray.data.cells.spellings import find_alike, quote_labels, show_label, split_label_sets
 from lmray.data.examples import DatasetSplits
 from lmray.data.label_counts import count_labels
-from lmray.data.spellings import find_alike, quote_labels, show_label, split_label_sets
 from lmray.evaluate.completions import sample_evenly
 from lmray.job import TrainJob
 from lmray.train.planning.facts import DataFacts, LabelFacts

@@ -25,18 +25,18 @@ from lmray.data.batching.preference_pairs import (
     select_chosen,
 )
 from lmray.data.caching.examples import deduplicate, find_duplicates
+from lmray.data.caching.parallel import share_pool
 from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
-from lmray.data.group_ids import hash_group
 from lmray.data.images.reader import TakesImages
-from lmray.data.parallel import share_pool
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.question import Question
 from lmray.data.replay import ReplaySample, append_replay, read_replay_rows, sample_replay
 from lmray.data.responses import check_responses
 from lmray.data.retrieval import read_retrieval_examples
-from lmray.data.sampling import call_or_sample
-from lmray.data.split import select_search_examples
+from lmray.data.sources.sampling import call_or_sample
+from lmray.data.splitting.group_ids import hash_group
+from lmray.data.splitting.split import select_search_examples
 from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import NO_INDICES, ImageCounts, TokenTable, count_images

@@ -9,7 +9,7 @@ import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.caching.examples import deduplicate, find_duplicates, select_examples
-from lmray.data.fingerprints import collect_fingerprints, decode_fingerprints, find_seen, join_fingerprints
+from lmray.data.splitting.fingerprints import collect_fingerprints, decode_fingerprints, find_seen, join_fingerprints
 from lmray.job import TrainJob
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.fingerprints import read_run_fingerprints, read_trained_rows

@@ -37,7 +37,7 @@ from lmray.store.metrics.page import (
 from lmray.store.metrics.plots import SECONDARY_METRICS, extract_series, plot_lengths, plot_losses, plot_metric
 from lmray.store.metrics.pruning_plots import find_freeze_step, plot_retained, plot_search
 from lmray.store.storage.files import write_atomic
-from lmray.train.out_of_memory import describe_oom
+from lmray.train.guards.out_of_memory import describe_oom
 from lmray.train.planning.statistics import MAX_FILES
 from lmray.train.record import DATA, RunRecord, read_record
 from lmray.train.reporting.call import render_call_section

@@ -42,13 +42,13 @@ from lmray.inference.episodes.episode import Episode, Row
 from lmray.job import TrainJob
 from lmray.store.storage.files import sha256_json, write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
-from lmray.train.example_values import ExampleValues
-from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import ROUNDS
 from lmray.train.reporting.report import MAX_SHOWN_PROMPTS
 from lmray.train.rollouts.collector import RolloutCollector, Rollouts
+from lmray.train.step.micro_batches import MicroBatchCollator
+from lmray.train.validation.example_values import ExampleValues
 
 NUM_EVAL_GENERATIONS = 4
 """Completions sampled per held-out prompt."""

@@ -35,11 +35,11 @@ from lmray.inference.episodes.monitor import ToolMonitor
 from lmray.job import TrainJob
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.store.storage.files import sha256_json
-from lmray.train.checkpoint import save_weights
-from lmray.train.interrupts import StepAbortedError, throttle
-from lmray.train.policy import Policy
+from lmray.train.guards.interrupts import StepAbortedError, throttle
 from lmray.train.rollouts.dispatcher import RolloutDispatcher
 from lmray.train.rollouts.worker import RemoteEpisodeRequest, make_episode_runner
+from lmray.train.saving.checkpoint import save_weights
+from lmray.train.step.policy import Policy
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

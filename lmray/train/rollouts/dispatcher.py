@@ -21,7 +21,7 @@ import torch
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import RemoteSampler, Result, RunContext
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
-from lmray.train.interrupts import StepAbortedError
+from lmray.train.guards.interrupts import StepAbortedError
 
 POLL_S = 1.0
 MAX_CONCURRENT_TASKS = 2

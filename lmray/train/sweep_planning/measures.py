@@ -16,7 +16,7 @@ from lmray.store.metrics.names import get_metric
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.references import drop_unscorable_tasks
 from lmray.train.sweep_planning.probes import make_probe_job, make_space_error
-from lmray.train.validation_digests import ValidationDigests, hash_validation
+from lmray.train.validation.digests import ValidationDigests, hash_validation
 
 ROWS = "the validation rows"
 TOKENS = "the validation tokens"

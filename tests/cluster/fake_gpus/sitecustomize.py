@@ -81,9 +81,9 @@ PATCHES = {
     "lmray.scheduling.preemption": shorten_min_run,
     "lmray.scheduling.autoscaling": shorten_downscale_delay,
     "lmray.on_ray.train.driver": patch_driver,
-    "lmray.train.final_evaluation": hold_scoring,
+    "lmray.train.ending.final_evaluation": hold_scoring,
     "lmray.scheduling.resources.cuda": lambda module: setattr(module, "select_device", lambda num_gpus: "cpu"),
-    "lmray.on_ray.resources": lambda module: setattr(module, "_check_gpus", lambda *_, **__: None),
+    "lmray.on_ray.capacity.resources": lambda module: setattr(module, "_check_gpus", lambda *_, **__: None),
 }
 
 

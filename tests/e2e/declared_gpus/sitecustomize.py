@@ -41,7 +41,7 @@ def patch_training(module):
 
 
 PATCHES = {
-    "lmray.on_ray.node_probe": patch_probe,
+    "lmray.on_ray.capacity.node_probe": patch_probe,
     "lmray.scheduling.resources.cuda": lambda module: setattr(module, "select_device", lambda num_gpus: "cpu"),
     "lmray.train.program": patch_training,
     "torch": lambda module: setattr(module, "set_num_threads", lambda count: None),  # the cores are declared too

@@ -12,9 +12,9 @@ from typing import Any
 from place import NotHereError, Place, curve, how, speed_rows
 
 from lmray.models.kernels.attention import FLEX, VARLEN, has_varlen_attention
-from lmray.train.kernel_check import check_kernels
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.startup_checks.kernel_check import check_kernels
 
 MAX_DIFFERENCE = 2e-2
 """Relative, in bfloat16, whose rounding is 4e-3."""

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from lmray.errors import CapacityError, RemoteError
-from lmray.on_ray.cluster_state import FIXED_FILE
-from lmray.on_ray.compatibility import COMMAND_KIND, NEWEST_RAY, OLDEST_PYTHON, OLDEST_RAY, check_versions
+from lmray.on_ray.connection.compatibility import COMMAND_KIND, NEWEST_RAY, OLDEST_PYTHON, OLDEST_RAY, check_versions
+from lmray.on_ray.dashboard.cluster_state import FIXED_FILE
 from lmray.on_ray.jobs import client as job_client
 from lmray.on_ray.jobs import submission
 from lmray.on_ray.jobs.client import connect

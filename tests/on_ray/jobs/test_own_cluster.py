@@ -7,11 +7,11 @@ import shlex
 
 import pytest
 
-from lmray.on_ray import own_cluster
-from lmray.on_ray.environment import make_package_environment
+from lmray.on_ray.connection import own_cluster
+from lmray.on_ray.connection.environment import make_package_environment
+from lmray.on_ray.connection.own_cluster import DASHBOARD_VARIABLE, JOB_VARIABLE, pin_own_cluster
 from lmray.on_ray.jobs.client import connect, start_job
 from lmray.on_ray.jobs.submission import Run
-from lmray.on_ray.own_cluster import DASHBOARD_VARIABLE, JOB_VARIABLE, pin_own_cluster
 
 OWN = "10.0.0.1:6379"
 OTHER = "10.0.0.2:6379"

@@ -14,7 +14,7 @@ import yaml
 import lmray
 from lmray.config import dump
 from lmray.errors import ConfigError
-from lmray.on_ray.uploads import make_job_environment
+from lmray.on_ray.connection.uploads import make_job_environment
 from lmray.testing.jobs import curve, run_here, tiny_job
 from tests.plugins.fixtures import PACKAGE, forget_plugins, site, workdir  # noqa: F401  fixtures
 

@@ -8,10 +8,10 @@ import pytest
 
 from lmray.launcher.records import PREEMPTED_KEY, encode_record
 from lmray.launcher.state import DriverAttempt, JobRecord
-from lmray.on_ray import queue_state, serve_state
-from lmray.on_ray.cluster_state import NODES_PATH, UNFINISHED_JOBS_PATH
+from lmray.on_ray.dashboard import queue_state, serve_state
+from lmray.on_ray.dashboard.cluster_state import NODES_PATH, UNFINISHED_JOBS_PATH
+from lmray.on_ray.dashboard.queue_state import GROUPS_PATH, MODELS_KEY, SERVE_PATH, QueueReader, parse_endpoints
 from lmray.on_ray.jobs import ray_queue
-from lmray.on_ray.queue_state import GROUPS_PATH, MODELS_KEY, SERVE_PATH, QueueReader, parse_endpoints
 from lmray.scheduling.endpoints import Blockage
 from lmray.scheduling.queue import HAD_TURN_KEY, SHARED_VARIABLE, Cluster, ResourceRequest
 

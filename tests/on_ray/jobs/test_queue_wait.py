@@ -17,7 +17,13 @@ from lmray.launcher.records import encode_record
 from lmray.launcher.state import JobRecord, Waiting
 from lmray.launcher.supervisor import ChildOutcome, _Monitor
 from lmray.launcher.tracker import JobTracker
-from lmray.on_ray.cluster_state import add_published_metadata, is_autoscaled, list_unfinished, parse_nodes, read_request
+from lmray.on_ray.dashboard.cluster_state import (
+    add_published_metadata,
+    is_autoscaled,
+    list_unfinished,
+    parse_nodes,
+    read_request,
+)
 from lmray.on_ray.jobs import queue
 from lmray.on_ray.jobs.queue import MAX_PAUSE_S, NODE_TIMEOUT_S, QueuePosition, await_turn, get_current_submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE

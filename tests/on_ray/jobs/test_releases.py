@@ -11,12 +11,13 @@ import lmray
 from lmray.errors import RemoteError
 from lmray.launcher.records import encode_record
 from lmray.launcher.state import JobRecord
-from lmray.on_ray import cluster, private, queue_state
-from lmray.on_ray.cluster_state import UNFINISHED_JOBS_PATH
+from lmray.on_ray import cluster, private
+from lmray.on_ray.dashboard import queue_state
+from lmray.on_ray.dashboard.cluster_state import UNFINISHED_JOBS_PATH
+from lmray.on_ray.dashboard.queue_state import MODELS_KEY, SERVE_PATH
 from lmray.on_ray.jobs import queue, ray_queue, submission
 from lmray.on_ray.jobs.enqueue import QueueEntry
 from lmray.on_ray.jobs.releases import check_release
-from lmray.on_ray.queue_state import MODELS_KEY, SERVE_PATH
 from lmray.scheduling.queue import ResourceRequest
 from lmray.scheduling.releases import MAX_NAMED, VERSION_KEY, Workload, explain_other_releases
 from lmray.testing.jobs import tiny_job

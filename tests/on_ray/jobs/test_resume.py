@@ -17,7 +17,7 @@ from lmray.launcher.records import LOST_AFTER_S, PREEMPTED_KEY, encode_record, g
 from lmray.launcher.resumption import give_up, give_up_endpoint, select_lost
 from lmray.launcher.state import DriverAttempt, JobFiles, JobRecord
 from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, STOP_WAIT_VARIABLE
-from lmray.on_ray.cluster_state import UNFINISHED_JOBS_PATH
+from lmray.on_ray.dashboard.cluster_state import UNFINISHED_JOBS_PATH
 from lmray.on_ray.jobs import resume
 from lmray.on_ray.jobs.resume import resume_job, resume_lost_jobs
 from lmray.on_ray.runtime_env import use_runtime_env

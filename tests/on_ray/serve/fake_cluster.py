@@ -14,9 +14,9 @@ from ray.serve import RunTarget
 from ray.serve.schema import ApplicationStatus
 
 from lmray.on_ray import private
+from lmray.on_ray.dashboard.serve_state import ENGINE, GATEWAY, MODELS_KEY
 from lmray.on_ray.serve import applications, capacity, claims, endpoint, instance, preflight
 from lmray.on_ray.serve.endpoint import Service
-from lmray.on_ray.serve_state import ENGINE, GATEWAY, MODELS_KEY
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.serve.fleet import stages
 from tests.unit.serve.deployments import promote, serving_of

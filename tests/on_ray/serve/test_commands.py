@@ -13,9 +13,9 @@ import pytest
 
 from lmray.cli import main
 from lmray.errors import ArtifactError
-from lmray.on_ray.cluster_state import JOBS_PATH
+from lmray.on_ray.dashboard.cluster_state import JOBS_PATH
+from lmray.on_ray.dashboard.serve_state import LOGS_PATH, SERVE_PATH, STAGES_KEY, VERSIONS_KEY, get_driver_file
 from lmray.on_ray.serve import remote
-from lmray.on_ray.serve_state import LOGS_PATH, SERVE_PATH, STAGES_KEY, VERSIONS_KEY, get_driver_file
 from tests.on_ray.test_serve_state import application, deployment, details, endpoint, submission
 
 CONFIGS = Path(__file__).parents[3] / "configs"

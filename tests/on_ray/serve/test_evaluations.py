@@ -13,8 +13,8 @@ from ray.util.placement_group import placement_group, remove_placement_group
 
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.launcher.failures import describe_failure
-from lmray.on_ray.evaluate import evaluate
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
+from lmray.on_ray.programs.evaluate import evaluate
 from lmray.on_ray.serve import endpoint as module
 from lmray.on_ray.serve.deployments import compute_engine_version
 from tests.support.serving import prepare_endpoint
@@ -38,14 +38,14 @@ def test_ray_failure_is_reported_without_traceback():
 
 def test_evaluation_without_a_free_gpu_is_rejected(serving, monkeypatch):
     monkeypatch.setattr(module.ray, "available_resources", lambda: {"CPU": 4.0, "GPU": 0.5})
-    monkeypatch.setattr("lmray.on_ray.evaluate.evaluate", lambda job, **told: pytest.fail("it would wait"))
+    monkeypatch.setattr("lmray.on_ray.programs.evaluate.evaluate", lambda job, **told: pytest.fail("it would wait"))
     (one,) = serving("nightly").changed({"monitor.evaluations.0.job.resources.gpus_per_worker": 1}).evaluations
     with pytest.raises(CapacityError, match=r"resources\.gpus_per_worker: 1 requested, 0 free"):
         module.evaluate_unreserved(one.job, ended=lambda: False)
 
 
 def test_evaluation_stopped_before_it_starts_does_not_start_ray(serving, monkeypatch):
-    monkeypatch.setattr("lmray.on_ray.evaluate.connect_ray", lambda: pytest.fail("Ray started"))
+    monkeypatch.setattr("lmray.on_ray.programs.evaluate.connect_ray", lambda: pytest.fail("Ray started"))
     (one,) = serving("nightly").evaluations
     assert evaluate(one.job, progress=False, should_stop=lambda: True).status == "stopped"
 

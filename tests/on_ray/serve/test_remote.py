@@ -17,10 +17,10 @@ import yaml
 from lmray.cli import main
 from lmray.config import dump
 from lmray.job import ServeJob
+from lmray.on_ray.dashboard.serve_state import SERVE_PATH
 from lmray.on_ray.jobs.client import connect, query_dashboard
 from lmray.on_ray.jobs.submission import find, list_jobs
 from lmray.on_ray.serve.remote import list_endpoints
-from lmray.on_ray.serve_state import SERVE_PATH
 from lmray.store.audit.log import AuditLog
 from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port

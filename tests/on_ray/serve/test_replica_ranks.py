@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from lmray.on_ray.queue_state import MODELS_KEY, parse_endpoints
+from lmray.on_ray.dashboard.queue_state import MODELS_KEY, parse_endpoints
 from lmray.on_ray.serve.preemptor import rank_replicas
 from lmray.scheduling.endpoints import LASTING_S
 from lmray.scheduling.preemption import Rank

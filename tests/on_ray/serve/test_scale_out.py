@@ -23,9 +23,9 @@ from lmray.job import ServeJob
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.on_ray.application import endpoint
+from lmray.on_ray.dashboard.serve_state import list_endpoints
 from lmray.on_ray.private import read_serve_details
 from lmray.on_ray.serve.endpoint import serve
-from lmray.on_ray.serve_state import list_endpoints
 from lmray.scheduling.autoscaling import PRESETS
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store

@@ -18,7 +18,7 @@ from lmray.job import ServeJob
 from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import reporting_to
-from lmray.on_ray import serve_logs, serve_state
+from lmray.on_ray.dashboard import serve_logs, serve_state
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.serve import applications, endpoint, phases, preflight
 from lmray.on_ray.serve.endpoint import Service

@@ -16,7 +16,7 @@ from ray.train import PreemptionInfo
 from ray.train.v2._internal.execution.preemption import PreemptionContext
 
 from lmray.errors import CapacityError, CheckpointError, HangError
-from lmray.on_ray import reservation
+from lmray.on_ray.capacity import reservation
 from lmray.on_ray.cluster import ClusterResources, RayNode
 from lmray.on_ray.train import context, driver
 from lmray.on_ray.train.context import RayContext

@@ -33,8 +33,8 @@ from lmray.store.storage.files import STOP_FILE
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
-from lmray.train import watchdog as hang
-from lmray.train.policy import Policy
+from lmray.train.guards import watchdog as hang
+from lmray.train.step.policy import Policy
 from tests.support.matrix import ADAPTERS, sharding, split_over_workers
 
 

@@ -15,14 +15,14 @@ from lmray.context import Result
 from lmray.launcher.preemption import Notice
 from lmray.launcher.records import encode_record
 from lmray.launcher.state import JobRecord
-from lmray.on_ray.cluster_state import RECORD_FILE
-from lmray.on_ray.markers import JobMarkers, MarkerListing
+from lmray.on_ray.dashboard.cluster_state import RECORD_FILE
+from lmray.on_ray.dashboard.markers import JobMarkers, MarkerListing
+from lmray.on_ray.dashboard.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
 from lmray.on_ray.train import driver
 from lmray.on_ray.train.driver import narrow_after_handover
-from lmray.on_ray.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
 from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job
-from lmray.train.handover import Handover
+from lmray.train.ending.handover import Handover
 
 GRPO = {"name": "grpo", "rewards": ["exact_match"]}
 

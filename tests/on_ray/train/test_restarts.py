@@ -16,7 +16,7 @@ from lmray.context import Result
 from lmray.errors import CapacityError, OutOfMemoryError, RemoteError
 from lmray.launcher.failures import split_traceback
 from lmray.launcher.preemption import Notice
-from lmray.on_ray import reservation
+from lmray.on_ray.capacity import reservation
 from lmray.on_ray.train import driver, shrinking
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.store.metrics.events import EventLog

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from lmray.errors import CapacityError, ConfigError, RemoteError
-from lmray.on_ray.reservation import list_bundles
+from lmray.on_ray.capacity.reservation import list_bundles
 from lmray.on_ray.train import rollout_workers
 from lmray.on_ray.train.driver import train
 from lmray.scheduling.queue import to_request, to_rollout_request

@@ -10,8 +10,9 @@ import pytest
 
 from lmray.launcher.preemption import Notice
 from lmray.launcher.tracker import JobTracker, reporting_to
-from lmray.on_ray import lease_board, private
-from lmray.on_ray.leases import LeaseHolder
+from lmray.on_ray import private
+from lmray.on_ray.leasing import lease_board
+from lmray.on_ray.leasing.leases import LeaseHolder
 from lmray.on_ray.tune import borrowing
 from lmray.on_ray.tune.mailbox import Mailbox
 from lmray.on_ray.tune.schedulers import SizeScheduler
@@ -39,7 +40,9 @@ def _fake_ray(monkeypatch):
     monkeypatch.setattr(private, "delete_values", lambda *where: [values.pop(key) for key in list_keys(*where)])
     monkeypatch.setattr(private, "is_driver_alive", lambda _: True)
     monkeypatch.setattr(Mailbox, "of_trial", lambda trial_id: Mailbox(f"{trial_id}/"))
-    monkeypatch.setattr("lmray.on_ray.leases.find_inbox", lambda: mock.Mock(priority=0))  # the sweep is preemptible
+    monkeypatch.setattr(
+        "lmray.on_ray.leasing.leases.find_inbox", lambda: mock.Mock(priority=0)
+    )  # the sweep is preemptible
 
 
 class Tune:

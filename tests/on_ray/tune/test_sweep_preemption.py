@@ -9,7 +9,7 @@ import pytest
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 
 from lmray.launcher.preemption import Notice
-from lmray.on_ray import lease_board
+from lmray.on_ray.leasing import lease_board
 from lmray.on_ray.tune.driver import sweep
 from lmray.store.metrics.events import read_attempts, read_events
 from lmray.sweep.record import read_trials

@@ -12,7 +12,7 @@ import lmray.api.runner.run
 from lmray.context import LocalContext
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import KEY
-from lmray.on_ray import evaluate as on_ray
+from lmray.on_ray.programs import evaluate as on_ray
 from lmray.store.runs.layout import list_foreign_files
 from lmray.store.runs.storage import open_run_storage, pull_run_folder
 from lmray.store.storage.store import open_store, run_folder
@@ -127,7 +127,7 @@ def test_progress_goes_to_stderr(cli, monkeypatch, tiny_model, tiny_data):
     monkeypatch.setattr(on_ray, "ray", SimpleNamespace(remote=lambda **_: _called_at_once, **done))
     monkeypatch.setattr(on_ray, "connect_ray", nullcontext)
     monkeypatch.setattr(on_ray, "post_task_gpus", nullcontext)  # an earlier test may have left a driver connected
-    monkeypatch.setattr("lmray.on_ray.workdir.hide_unassigned_gpus", lambda: None)  # it would start a real Ray
+    monkeypatch.setattr("lmray.on_ray.workers.workdir.hide_unassigned_gpus", lambda: None)  # it would start a real Ray
     monkeypatch.setattr(on_ray, "reserve_workers", lambda job, *_, **__: nullcontext(job))
     arguments = ["base", "--model", tiny_model, "--tasks", "f1", "--data", tiny_data, "--max-new-tokens", "2"]
     output = cli("evaluate", *arguments, "--max-examples", "3")

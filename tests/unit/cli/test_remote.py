@@ -252,7 +252,7 @@ def gpu_nodes(monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     monkeypatch.setattr("lmray.on_ray.cluster.connect_ray", lambda **_: nullcontext())
     monkeypatch.setattr("lmray.on_ray.cluster.read_cluster", lambda: queue.Cluster((queue.NodeSpec(96, 8),)))
-    monkeypatch.setattr("lmray.on_ray.resources.survey_machines", lambda resources, speed_in: (machine,))
+    monkeypatch.setattr("lmray.on_ray.capacity.resources.survey_machines", lambda resources, speed_in: (machine,))
 
 
 def test_files_are_written_and_checked_for_the_cluster_and_name_this_machines_paths(

@@ -10,7 +10,7 @@ import pytest
 from lmray.cli.retraining import _describe_command
 from lmray.config import dump_written
 from lmray.context import Result
-from lmray.data.new_labels import find_new_labels
+from lmray.data.guessing.new_labels import find_new_labels
 from lmray.job import load
 from lmray.launcher.command_line import CommandLine
 from lmray.launcher.removal.run_files import list_kept_files

@@ -19,7 +19,7 @@ from lmray.cli.summary import StoreAccess, format_summary
 from lmray.context import Result
 from lmray.errors import RemoteError
 from lmray.launcher.tracker import reporting_to
-from lmray.on_ray.serve_state import AdapterStatus, DeploymentStatus, EndpointStatus
+from lmray.on_ray.dashboard.serve_state import AdapterStatus, DeploymentStatus, EndpointStatus
 from lmray.store.storage.target import SavedCluster
 
 ADDRESS = "http://head:8265"

@@ -9,7 +9,7 @@ import pytest
 
 from lmray.errors import CapacityError
 from lmray.job import load
-from lmray.on_ray.cluster_state import to_node_spec
+from lmray.on_ray.dashboard.cluster_state import to_node_spec
 from lmray.on_ray.jobs.queue import check_fits
 from lmray.scheduling.admission import QueuedJob, QueueState, count_max_drivers
 from lmray.scheduling.queue import Cluster, ResourceRequest

@@ -4,8 +4,8 @@ import pytest
 
 from lmray.config import Document, decode
 from lmray.data.base import DataRow, Example
-from lmray.data.detect import detect
 from lmray.data.examples import DatasetSplits, read_examples
+from lmray.data.sources.detect import detect
 from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError, DataError
 from lmray.testing.jobs import tiny_rows, write_jsonl

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lmray.data.examples import read_examples
-from lmray.data.group_ids import hash_prompt
 from lmray.data.provenance import make_provenance
 from lmray.data.spec import DataSpec
+from lmray.data.splitting.group_ids import hash_prompt
 from lmray.errors import DataError
 from lmray.testing.jobs import write_jsonl
 

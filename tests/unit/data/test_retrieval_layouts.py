@@ -12,11 +12,11 @@ import pytest
 from lmray.config import Document, decode
 from lmray.config.reader import parse_value
 from lmray.data.base import DataRow
-from lmray.data.guess_retrieval import guess_retrieval_mapping
+from lmray.data.cells.retrieval_cells import parse_labels, read_texts
+from lmray.data.guessing.retrieval import guess_retrieval_mapping
 from lmray.data.mappings.retrieval import Retrieval
 from lmray.data.readers.sources import open_source
 from lmray.data.retrieval import get_query, list_documents, list_searched_texts, read_corpus, read_retrieval_examples
-from lmray.data.retrieval_cells import parse_labels, read_texts
 from lmray.data.spec import DataSource, DataSpec
 from lmray.errors import DataError
 from lmray.testing.jobs import write_jsonl

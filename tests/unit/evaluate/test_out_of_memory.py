@@ -19,7 +19,7 @@ from lmray.inference.engines.native import Native, sample
 from lmray.job import EvaluateArgs
 from lmray.models.loading.load import load_model
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train.final_evaluation import get_held_out
+from lmray.train.ending.final_evaluation import get_held_out
 from lmray.train.planning.prepare import prepare_training
 from tests import pooling_models
 

@@ -20,7 +20,7 @@ from lmray.evaluate.program import evaluate
 from lmray.evaluate.result_cache import ResultCache
 from lmray.job import EvaluateJob
 from lmray.testing.jobs import curve, run_here
-from lmray.train import objective_metrics
+from lmray.train.validation import objective_metrics
 from tests.support.best_metric import TEAMS, make_job
 
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from lmray.federate.record import read_rounds
-from lmray.train import peak_memory
+from lmray.train.guards import peak_memory
 from lmray.train.model import free_memory
 
 MIB = 2**20

@@ -131,7 +131,7 @@ def test_sites_train_on_quantized_base_model(make, run, wide_model, quantization
     def refuse(*args):
         pytest.fail("a site may have no memory for the unquantized model")
 
-    monkeypatch.setattr("lmray.train.final_evaluation.reopen_unquantized", refuse)
+    monkeypatch.setattr("lmray.train.ending.final_evaluation.reopen_unquantized", refuse)
     pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     job = make(count=2, job={"model__source": str(wide_model), "model__quantization": quantization})
     rounds = read_rounds(Path(run(job)[0].run))

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from lmray.config import Document, dump
-from lmray.data.guess import UnsureGuessError
+from lmray.data.guessing.guess import UnsureGuessError
 from lmray.generate.plan import plan_generation, prepare_generation
 from lmray.job import decode_job, load
 from lmray.job.stored import read_stored_job

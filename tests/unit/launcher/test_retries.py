@@ -14,9 +14,9 @@ from lmray.launcher.retries import FailureCounts, RestartDecision, decide_restar
 from lmray.launcher.state import FailuresCounted, JobRecord, transition
 from lmray.launcher.supervisor import Call, supervise
 from lmray.launcher.tracker import JobTracker
-from lmray.on_ray import pipeline
 from lmray.on_ray.jobs import queue
 from lmray.on_ray.jobs.requeue import supervise_with_requeues
+from lmray.on_ray.programs import pipeline
 from lmray.scheduling.queue import ResourceRequest
 from tests.unit.launcher.drivers import FakeDriver
 

@@ -14,7 +14,7 @@ DEATH = "A worker health check failed.\nThe actor died unexpectedly before finis
 
 
 def make_report(error: str) -> str:
-    frame = '  File "/site/lmray/on_ray/workdir.py", line 21, in call_in_workdir\n    return function()'
+    frame = '  File "/site/lmray/on_ray/workers/workdir.py", line 21, in call_in_workdir\n    return function()'
     return f"\x1b[36mray::Worker.run()\x1b[39m (pid=7, actor_id=1234)\n{frame}\n{error}\n  hint: a second line"
 
 

@@ -24,7 +24,8 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.families import tiny_family_folder, write_image_rows
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train import final_evaluation, program
+from lmray.train import program
+from lmray.train.ending import final_evaluation
 from lmray.train.planning.prepare import prepare_training
 from tests import pooling_models
 

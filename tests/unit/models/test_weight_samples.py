@@ -19,7 +19,8 @@ from lmray.models.kernels.lm_loss import IGNORE_INDEX, supervised_logits
 from lmray.models.probe import Probe
 from lmray.models.registration import Candidate, verify_model
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train import conversion, probe
+from lmray.train.ending import probe
+from lmray.train.saving import conversion
 from tests import pooling_models
 
 pytestmark = pytest.mark.integration

@@ -14,8 +14,8 @@ from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
-from lmray.on_ray import auto_gpus
-from lmray.on_ray.cluster_state import to_node_spec
+from lmray.on_ray.capacity import auto_gpus
+from lmray.on_ray.dashboard.cluster_state import to_node_spec
 from lmray.on_ray.jobs.queue import QueuePosition
 from lmray.scheduling.admission import QueuedJob, QueueState
 from lmray.scheduling.endpoints import Endpoint, Replica

@@ -17,8 +17,8 @@ from lmray.job.stored import StoredJob, parse_stored_job, restore_job
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.new.serve import scaffold_serve_job
+from lmray.on_ray.dashboard.serve_state import check_address, suggest_address
 from lmray.on_ray.serve import capacity
-from lmray.on_ray.serve_state import check_address, suggest_address
 from lmray.scheduling.queue import Cluster, NodeSpec, count_cores
 from lmray.serve.access import check_access
 from lmray.serve.engine_choice import Availability, get_preferred_engine

@@ -12,8 +12,9 @@ import torch
 from lmray.context import LocalContext
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job
-from lmray.train import interrupts, trainer
+from lmray.train import trainer
 from lmray.train.callbacks.base import TrainerCallback
+from lmray.train.guards import interrupts
 from lmray.train.program import train
 from tests.support.stops import check_interrupts_always, stop_within_step
 

@@ -25,8 +25,8 @@ from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, write_jsonl
 from lmray.train.planning.data_facts import find_data_warnings, summarize_data
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.policy import Policy
 from lmray.train.record import ROUNDS
+from lmray.train.step.policy import Policy
 from tests.support.chat_formats import (
     ANSWER,
     ROLE_TOKENS,

@@ -12,10 +12,10 @@ from lmray.scheduling.resources.hardware import Machine
 from lmray.store.runs.checkpoints import list_committed
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.checkpoint import _load_rng_state
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import check_resources, preflight
 from lmray.train.program import train
+from lmray.train.saving.checkpoint import _load_rng_state
 
 GIB = 2**30
 TWO_CORES = Machine("two", 2, 0, 16 * GIB)

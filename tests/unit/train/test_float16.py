@@ -17,10 +17,10 @@ from lmray.scheduling.resources.hardware import Machine
 from lmray.store.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train import policy
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.planning.plan import make_plan
 from lmray.train.program import train
+from lmray.train.step import policy
 from tests.twins import MARGIN, train_plainly
 
 T4 = Machine("t4", 4, 1, 2**34, 2**34, gpu_float16=True, libraries=("deepspeed",))

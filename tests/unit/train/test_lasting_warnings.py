@@ -9,7 +9,7 @@ from lmray.store.runs.checkpoints import list_committed
 from lmray.store.storage.files import write_json, write_manifest
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
-from lmray.train import checkpoint
+from lmray.train.saving import checkpoint
 
 
 def test_altered_steps_are_remembered_past_later_checkpoints(tiny_model, tiny_data, tmp_path):

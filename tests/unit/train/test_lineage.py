@@ -11,9 +11,9 @@ from lmray.data.batching.sampler import ShuffleSampler
 from lmray.store.metrics.events import read_events
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.record import read_record
 from lmray.train.reporting.report import write_report
+from lmray.train.step.micro_batches import MicroBatchCollator
 from lmray.train.trainer import Trainer
 from tests.support.kills import Killed
 

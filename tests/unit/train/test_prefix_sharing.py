@@ -14,9 +14,9 @@ from lmray.testing.families import tiny_family_folder, write_image_rows
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.train import program
 from lmray.train.callbacks.base import TrainerCallback
-from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.plan import make_plan
-from lmray.train.policy import Policy
+from lmray.train.step.micro_batches import MicroBatchCollator
+from lmray.train.step.policy import Policy
 
 GRPO = {"name": "grpo", "rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_prompts": 2}
 GRPO |= {"num_generations": 4, "max_completion_length": 4, "num_iterations": 2, "beta": 0.05}

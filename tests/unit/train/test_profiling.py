@@ -37,7 +37,7 @@ class FlopCounter(TrainerCallback):
 
 def test_mfu_is_the_counted_flops_over_time_and_peak(make, tmp_path, monkeypatch):
     monkeypatch.setattr(trainer, "get_peak_flops", lambda device, dtype: 1e9)
-    monkeypatch.setattr("lmray.train.policy.Policy.padded_length", lambda _, longest: longest)
+    monkeypatch.setattr("lmray.train.step.policy.Policy.padded_length", lambda _, longest: longest)
     sizes = {"max_steps": 3, "per_device_train_batch_size": 1, "gradient_accumulation_steps": 6}
     job, counter = make(train=sizes, adapter="full", model__attn_implementation="eager"), FlopCounter()
     metrics = train(job, LocalContext(run_folder(job), scratch=tmp_path), callbacks=[counter]).metrics

@@ -13,7 +13,8 @@ from lmray.store.runs import checkpoints
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train import final_evaluation, program
+from lmray.train import program
+from lmray.train.ending import final_evaluation
 from lmray.train.planning.plan import make_plan
 
 

@@ -17,9 +17,9 @@ from lmray.models.saved import SavedModel
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train import final_evaluation
-from lmray.train.example_values import read_example_values
+from lmray.train.ending import final_evaluation
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.validation.example_values import read_example_values
 from tests.support.ranks import train_ranks
 
 pytest.importorskip("bitsandbytes")

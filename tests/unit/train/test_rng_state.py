@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lmray.models.tensors import save_tensors
-from lmray.train.checkpoint import _load_rng_state, get_rng_state
+from lmray.train.saving.checkpoint import _load_rng_state, get_rng_state
 
 
 @pytest.fixture

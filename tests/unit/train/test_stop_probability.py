@@ -14,7 +14,7 @@ from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.evaluate.loss import distributed_example_losses, example_losses
 from lmray.models.loading.load import load_model
 from lmray.testing.jobs import run_here, tiny_job
-from lmray.train import final_evaluation
+from lmray.train.ending import final_evaluation
 from lmray.train.planning.prepare import prepare_training
 
 

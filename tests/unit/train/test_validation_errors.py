@@ -23,7 +23,7 @@ from lmray.evaluate.evaluator import TargetResult
 from lmray.launcher.removal.run_files import remove_own_files
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train.final_evaluation import get_held_out
+from lmray.train.ending.final_evaluation import get_held_out
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.program import train
 from lmray.train.record import read_record

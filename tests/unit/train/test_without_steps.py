@@ -9,7 +9,7 @@ from lmray.preflight import check_training
 from lmray.store.storage import files
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
-from lmray.train.example_values import read_example_values
+from lmray.train.validation.example_values import read_example_values
 
 PRUNE = {"name": "prune", "remaining": 0.7, "multiple_of": 8}
 

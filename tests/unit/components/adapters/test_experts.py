@@ -21,7 +21,7 @@ from lmray.models.loading.adapter_folder import WEIGHTS, read_adapter_folder
 from lmray.models.loading.load import load_empty_model, load_model
 from lmray.models.merge_in_memory import merge_and_verify
 from lmray.models.part_shapes import read_expert_shape
-from lmray.train.policy import disable_adapter
+from lmray.train.step.policy import disable_adapter
 from tests.unit.components.adapters.parts import IDS, attach, compute_logits, list_trained, load_with_peft, randomize
 
 

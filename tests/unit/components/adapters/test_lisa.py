@@ -21,7 +21,7 @@ from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.steps import check_sharding
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.plan import make_plan
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 
 IDS = torch.tensor([[5, 6, 7, 8, 9]])
 VARIANTS = {

@@ -36,7 +36,7 @@ from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.memory import PlannedBatch, estimate_memory, estimate_sequence_bytes, get_search_batch_size
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 from tests.support.kills import Killed, file_operations
 
 FEWER = {"method__layers": 1, "method__remaining": 0.4}

@@ -13,14 +13,14 @@ from lmray.job.space import with_values
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here
-from lmray.train import conversion
 from lmray.train.callbacks.pruning import select_calibration_rows
 from lmray.train.planning import calibration
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.shape import compute_shape
-from lmray.train.policy import Policy
+from lmray.train.saving import conversion
+from lmray.train.step.policy import Policy
 
 PRUNE = {"name": "prune", "remaining": 0.6, "multiple_of": 8}
 

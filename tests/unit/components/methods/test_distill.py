@@ -25,14 +25,14 @@ from lmray.store.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
-from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.model import make_policy
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import preflight
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.policy import MicroBatches
 from lmray.train.program import train
-from lmray.train.teacher import Teacher
+from lmray.train.step.micro_batches import MicroBatchCollator
+from lmray.train.step.policy import MicroBatches
+from lmray.train.step.teacher import Teacher
 from tests.architecture.source import ROOT
 from tests.unit.evaluate.plain_vision import write_image_rows
 from tests.unit.models.ops.naive_distillation import naive_loss

@@ -20,7 +20,7 @@ from lmray.errors import ConfigError, DataError
 from lmray.models.loading.load import load_model
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 
 LEARNED, BEFORE, TOKENS = [(-12.0, -9.0), (-3.0, -14.0)], [(-14.0, -8.0), (-4.0, -4.0)], [(6, 3), (2, 7)]
 

@@ -25,12 +25,12 @@ from lmray.models.ops.distillation import DistillationLoss
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.model import make_policy
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.policy import MicroBatches, Policy
-from lmray.train.teacher import Teacher
+from lmray.train.step.micro_batches import MicroBatchCollator
+from lmray.train.step.policy import MicroBatches, Policy
+from lmray.train.step.teacher import Teacher
 from tests.support.pruned import TINY_ATP
 from tests.support.two_stage import CRITERIA, prune_model, wanda_sp
 from tests.unit.components.methods.test_atp import logged, weights

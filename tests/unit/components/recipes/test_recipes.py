@@ -14,8 +14,8 @@ from lmray.components.recipes.label import Label
 from lmray.components.recipes.paraphrase import Paraphrase
 from lmray.components.recipes.self_instruct import SelfInstruct
 from lmray.data.base import Example
-from lmray.data.group_ids import hash_prompt
 from lmray.data.provenance import make_provenance
+from lmray.data.splitting.group_ids import hash_prompt
 from lmray.errors import DataError
 from lmray.testing.contracts import check_recipe
 from lmray.testing.jobs import write_jsonl

@@ -21,12 +21,12 @@ from lmray.data.caching.digests import hash_splits
 from lmray.data.caching.examples import find_duplicates, hash_examples
 from lmray.data.chat.contents import IMAGE_MARK
 from lmray.data.examples import read_examples
-from lmray.data.group_ids import hash_prompt
-from lmray.data.guess import has_images, inspect_source
+from lmray.data.guessing.guess import has_images, inspect_source
 from lmray.data.images.files import to_rows
 from lmray.data.mappings.columns import Columns
 from lmray.data.prompts import read_prompts
 from lmray.data.spec import DataSpec, PromptSpec
+from lmray.data.splitting.group_ids import hash_prompt
 from lmray.errors import DataError
 from lmray.testing.families import make_image_bytes
 from lmray.testing.jobs import write_jsonl

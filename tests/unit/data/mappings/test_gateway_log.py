@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from lmray.data.examples import read_examples
-from lmray.data.guess import inspect_source
+from lmray.data.guessing.guess import inspect_source
 from lmray.data.prompts import read_prompts
 from lmray.data.spec import DataSpec, PromptSpec
 from lmray.errors import DataError

@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from lmray.data.base import DataRow
-from lmray.data.cells import read_cell, read_optional_cell
+from lmray.data.cells.text import read_cell, read_optional_cell
 from lmray.data.examples import read_examples
 from lmray.data.prompts import read_prompts
 from lmray.data.readers.blocks import parse_pieces

@@ -6,7 +6,7 @@ import openpyxl
 import pytest
 
 from lmray.data.examples import read_examples
-from lmray.data.guess import inspect_source
+from lmray.data.guessing.guess import inspect_source
 from lmray.data.readers.files import read_rows
 from lmray.data.spec import DataSource, DataSpec
 from lmray.errors import DataError

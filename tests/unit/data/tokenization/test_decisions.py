@@ -10,8 +10,8 @@ from pydantic import ValidationError
 
 from lmray.data.base import DataRow
 from lmray.data.caching.digests import hash_splits, hash_tokenizer_input
-from lmray.data.guess import inspect_source
-from lmray.data.guess_decisions import apply_labels
+from lmray.data.guessing.decisions import apply_labels
+from lmray.data.guessing.guess import inspect_source
 from lmray.data.mappings.decision import Decision
 from lmray.data.question import Question
 from lmray.data.spec import DataSpec

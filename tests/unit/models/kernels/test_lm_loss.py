@@ -41,7 +41,7 @@ from lmray.models.kernels.lm_loss import (
     supervised_losses,
 )
 from lmray.models.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
-from lmray.train.policy import disable_adapter
+from lmray.train.step.policy import disable_adapter
 
 SHAPE = {
     "vocab_size": 48,

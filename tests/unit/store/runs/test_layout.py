@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.store.runs.layout import list_foreign_files
-from lmray.train.watchdog import archive_stack_dumps
+from lmray.train.guards.watchdog import archive_stack_dumps
 
 
 def test_exports_and_partitions_need_their_step_or_site():

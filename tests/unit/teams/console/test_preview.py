@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from lmray.data.base import DataRow
-from lmray.data.guess import inspect_source
+from lmray.data.guessing.guess import inspect_source
 from lmray.errors import DataError
 from lmray.teams.console import preview, team_routes
 from lmray.teams.console.preview import preview_file

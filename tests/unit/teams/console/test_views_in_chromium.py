@@ -14,8 +14,8 @@ from lmray.launcher.job_files import save_log
 from lmray.launcher.state import JobRecord, Waiting
 from lmray.launcher.tracker import JobTracker, describe_job
 from lmray.on_ray.console import RayCluster, make_views_app
-from lmray.on_ray.gpu_use import GpuUse
-from lmray.on_ray.serve_state import DeploymentStatus, EndpointStatus
+from lmray.on_ray.dashboard.gpu_use import GpuUse
+from lmray.on_ray.dashboard.serve_state import DeploymentStatus, EndpointStatus
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import write_lock
 from lmray.store.storage.store import open_store, run_folder

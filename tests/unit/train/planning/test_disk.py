@@ -18,11 +18,11 @@ from lmray.store.runs.checkpoints import list_committed
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train import conversion
 from lmray.train.planning.disk import check_worker_disk
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import preflight
 from lmray.train.record import read_record
+from lmray.train.saving import conversion
 from tests.support.ranks import train_ranks
 
 FULL, LORA = {"adapter": "full"}, {"adapter": {"name": "lora", "r": 64}}

@@ -13,7 +13,7 @@ from lmray.scheduling.resources.hardware import Machine
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.callbacks.base import TrainerState
-from lmray.train.finished import TrainingRecord
+from lmray.train.ending.finished import TrainingRecord
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.program import train

@@ -15,11 +15,12 @@ from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.scheduling.resources.hardware import Machine
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train import kernel_check, program
 from lmray.train import model as models
+from lmray.train import program
+from lmray.train.ending.probe import save_probe
 from lmray.train.planning import kernels
 from lmray.train.planning.plan import make_plan
-from lmray.train.probe import save_probe
+from lmray.train.startup_checks import kernel_check
 from tests.numerics.test_prefix_sharing import make_config
 from tests.support.flash_attention import fake_flash_attention
 

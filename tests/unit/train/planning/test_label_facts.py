@@ -5,7 +5,7 @@ import pytest
 
 from lmray.data.examples import read_examples
 from lmray.data.spec import EvalData
-from lmray.data.split import select_validation
+from lmray.data.splitting.split import select_validation
 from lmray.evaluate import evaluator
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.row_choice import choose_scored_rows

@@ -11,7 +11,7 @@ from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.policy import Policy
+from lmray.train.step.policy import Policy
 
 ATP = {"name": "atp", "remaining": 0.8, "multiple_of": 8}
 ALL = {"search_fraction": 1, "search_loss": "all_tokens"}

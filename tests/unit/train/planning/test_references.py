@@ -14,10 +14,10 @@ from lmray.sweep.jobs import check_sweep
 from lmray.sweep.record import Trial
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.choices import resume_job
-from lmray.train.final_evaluation import get_held_out
+from lmray.train.ending.final_evaluation import get_held_out
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.validation_digests import hash_validation
+from lmray.train.validation.digests import hash_validation
 
 GRPO = {"name": "grpo", "rewards": [{"name": "regex", "pattern": "a"}], "num_prompts": 2, "max_completion_length": 2}
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lmray.models import precision
-from lmray.on_ray import node_probe
+from lmray.on_ray.capacity import node_probe
 from lmray.preflight import check_training
 from lmray.testing.jobs import tiny_job
 

@@ -18,7 +18,7 @@ from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.rehearsal.small_job import make_plain_job, shrink_job
 from lmray.train.rehearsal.verdict import WIDTH, Rehearsal, reach_verdict
-from lmray.train.trained import TrainedModel
+from lmray.train.saving.trained import TrainedModel
 from lmray.train.trainer import Trainer
 from tests import pooling_models
 

@@ -1,1 +1,0 @@
-"""The steps by which `column_roles` gives the columns of a table their roles."""

@@ -1,0 +1,1 @@
+"""Gets a job its workers: probes the nodes' hardware, claims what is needed, and waits for it."""

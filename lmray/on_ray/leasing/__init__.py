@@ -1,0 +1,1 @@
+"""What a job holds, and which of its workers others may take."""

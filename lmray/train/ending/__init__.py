@@ -1,0 +1,1 @@
+"""After the last step: the saved model is verified, quantized, scored and registered. Start at `stages.py`."""

@@ -1,0 +1,1 @@
+"""Checkpoints, and the trained model as it is saved."""

@@ -1,0 +1,1 @@
+"""Scoring the model on the validation rows while it trains."""
