@@ -76,7 +76,12 @@ SPECULATIONS = ComponentType("lmray.inference.engines._native.speculation", "spe
 OPTIMIZERS = ComponentType("lmray.components.optim", "optimizer")
 SCHEDULES = ComponentType("lmray.components.schedules", "learning-rate schedule")
 MAPPINGS = ComponentType("lmray.data.mappings", "data mapping", "lmray.mappings", "lmray.data.base.Mapping")
-FILTERS = ComponentType("lmray.data.filters", "content filter", "lmray.filters", "lmray.data.filters.base.TextFilter")
+FILTERS = ComponentType(
+    "lmray.inference.output.filters",
+    "content filter",
+    "lmray.filters",
+    "lmray.inference.output.filters.base.TextFilter",
+)
 TEMPLATES = ComponentType("lmray.models.templates", "chat template")
 COMPONENT_TYPES = {
     "methods": METHODS,

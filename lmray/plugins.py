@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from lmray.data.base import Mapping as Mapping
     from lmray.data.base import Prompt as Prompt
     from lmray.data.batching.batch import Batch as Batch
-    from lmray.data.filters.base import FilterStream as FilterStream
-    from lmray.data.filters.base import TextFilter as TextFilter
     from lmray.errors import ConfigError as ConfigError
     from lmray.errors import DataError as DataError
+    from lmray.inference.output.filters.base import FilterStream as FilterStream
+    from lmray.inference.output.filters.base import TextFilter as TextFilter
     from lmray.models.ops.low_rank_mean import LowRank as LowRank
     from lmray.store.metrics.names import register_metric as register_metric
     from lmray.train.callbacks.base import Callback as Callback
@@ -55,7 +55,7 @@ _NAMES = {
     "lmray.context": ("Result", "RunContext"),
     "lmray.data.base": ("DataRow", "Example", "Mapping", "Prompt"),
     "lmray.data.batching.batch": ("Batch",),
-    "lmray.data.filters.base": ("FilterStream", "TextFilter"),
+    "lmray.inference.output.filters.base": ("FilterStream", "TextFilter"),
     "lmray.errors": ("ConfigError", "DataError"),
     "lmray.components.methods._online": ("OnlineMethod",),
     "lmray.components.methods._preference": ("PairLogprobs", "PreferenceMethod"),

@@ -28,7 +28,6 @@ from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.text import Text
 from lmray.data.prompts import PromptDataset, read_prompts
 from lmray.data.question import PosedQuestion
-from lmray.data.responses import read_response
 from lmray.data.spec import PromptSource, PromptSpec
 from lmray.data.tokenization.decisions import DecisionPrompt
 from lmray.errors import ContextLengthError, DataError
@@ -36,6 +35,7 @@ from lmray.evaluate.decisions import read_next_logprobs
 from lmray.generate.limits import tokenize_prompt
 from lmray.inference.engines.base import SamplingParams
 from lmray.inference.engines.native import sample
+from lmray.inference.output.responses import read_response
 from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.decisions import ChoiceAnswer, ChoiceQuestion, make_answer
 from lmray.models.call import choose_max_tokens

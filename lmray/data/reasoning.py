@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
-
-from lmray.data.detokenize import count_partial_match
 
 
 @dataclass(frozen=True)
@@ -62,9 +60,9 @@ def split_reasoning(text: str, *, opened: ReasoningMarkers | None = None) -> tup
     for markers in MARKERS:
         before, close, answer = text.rpartition(markers.close)
         if close and not _is_quoted(before, markers):
-            return _strip_opening(before, markers).strip(), answer.lstrip()
+            return strip_opening(before, markers).strip(), answer.lstrip()
     markers = opened or next((pair for pair in MARKERS if text.lstrip().startswith(pair.open)), None)
-    return ("", text) if markers is None else (_strip_opening(text, markers).strip(), "")
+    return ("", text) if markers is None else (strip_opening(text, markers).strip(), "")
 
 
 def _is_quoted(before: str, markers: ReasoningMarkers) -> bool:
@@ -73,7 +71,7 @@ def _is_quoted(before: str, markers: ReasoningMarkers) -> bool:
     return bool(is_open and start.rpartition("\n")[2].strip())
 
 
-def _strip_opening(text: str, markers: ReasoningMarkers) -> str:
+def strip_opening(text: str, markers: ReasoningMarkers) -> str:
     rest = text.lstrip()
     return rest.removeprefix(markers.open).removeprefix(markers.lead) if rest.startswith(markers.open) else text
 
@@ -84,52 +82,17 @@ def find_open_block(prompt: str) -> ReasoningMarkers | None:
     return next((pair for pair in MARKERS if end.endswith((pair.open, (pair.open + pair.lead).rstrip()))), None)
 
 
-class ReasoningStream:
-    """Streaming `split_reasoning`. Emitted text cannot be retracted, so the first close marker counts."""
-
-    def __init__(self, opened: ReasoningMarkers | None = None):
-        self._markers = opened
-        self._held = ""
-        self._state = "start" if opened is None else "reasoning"
-        self._strips = opened is not None
-
-    def push(self, delta: str, *, last: bool = False) -> tuple[str, str]:
-        """The new reasoning and the new answer text. A possible prefix of a marker is held back."""
-        self._held += delta
-        if self._state == "start":
-            self._start(last)
-        reasoning = self._take_reasoning(last) if self._state == "reasoning" else ""
-        if self._state != "answer":
-            return reasoning, ""
-        answer = self._strip_start(self._held)
-        self._held = ""
-        return reasoning, answer
-
-    def _start(self, last: bool) -> None:
-        text = self._held.lstrip()
-        if not last and any((pair.open + pair.lead).startswith(text) for pair in MARKERS):
-            return
-        self._markers = next((pair for pair in MARKERS if text.startswith(pair.open)), None)
-        self._state = "reasoning" if self._markers else "answer"
-        self._strips = self._markers is not None
-        self._held = _strip_opening(self._held, self._markers) if self._markers else self._held
-
-    def _take_reasoning(self, last: bool) -> str:
-        assert self._markers is not None
-        text, close, rest = self._strip_start(self._held).partition(self._markers.close)
-        if close:
-            self._state = "answer"
-            self._held = rest
-            self._strips = True
-            return text.rstrip()
-        sent = text[: len(text) - (0 if last else count_partial_match(text, [self._markers.close]))].rstrip()
-        self._held = text[len(sent) :]
-        return sent
-
-    def _strip_start(self, text: str) -> str:
-        text = text.lstrip() if self._strips else text
-        self._strips = self._strips and not text
-        return text
+def count_partial_match(text: str, targets: Sequence[str]) -> int:
+    """Length of the longest suffix of `text` that is a proper prefix of one of `targets`."""
+    longest = 0
+    for target in targets:
+        # Only where the target's first character stands can a prefix begin, and most texts have none.
+        start = text.find(target[:1], max(0, len(text) - len(target) + 1))
+        while start >= 0 and not target.startswith(text[start:]):
+            start = text.find(target[:1], start + 1)
+        if start >= 0:
+            longest = max(longest, len(text) - start)
+    return longest
 
 
 class ChannelStream:

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from lmray.data.base import Example
 from lmray.data.chat.contents import IMAGE_MARK, list_images
-from lmray.data.responses import read_response
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.inference.engines.native import generate
+from lmray.inference.output.responses import read_response
 from lmray.job import EvaluateArgs
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.precision import mixed_precision

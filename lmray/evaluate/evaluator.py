@@ -29,7 +29,6 @@ from lmray.data.chat.contents import list_images
 from lmray.data.label_counts import count_labels, describe_unmet
 from lmray.data.question import PosedQuestion, format_choice
 from lmray.data.reasoning import split_reasoning
-from lmray.data.responses import encode_answer_opening
 from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
 from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample, encode, encode_prompt
 from lmray.errors import ConfigError, DataError
@@ -55,6 +54,7 @@ from lmray.evaluate.out_of_memory import halve_batch_on_oom
 from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import tokenize_retention
 from lmray.evaluate.retrieval import RetrievalScores, score_retrieval
+from lmray.inference.output.responses import encode_answer_opening
 from lmray.job import EvaluateArgs
 from lmray.job.inputs import list_inputs
 from lmray.models.loading.load import get_pad_token_id, get_stop_token_ids

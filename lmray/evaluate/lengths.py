@@ -14,9 +14,9 @@ from lmray.config.plugins import get_plugin
 from lmray.data.base import Example
 from lmray.data.chat.template import render
 from lmray.data.reasoning import MARKER_TOKENS, MARKERS, has_channels, split_reasoning
-from lmray.data.responses import get_response_format, join_reasoning
 from lmray.data.tokenization.tokenize import encode, encode_prompt
 from lmray.evaluate.completions import sample_evenly
+from lmray.inference.output.responses import get_response_format, join_reasoning
 from lmray.job import EvaluateArgs
 
 if TYPE_CHECKING:

@@ -21,7 +21,6 @@ from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.images.columns import IMAGE_COLUMNS
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
-from lmray.data.responses import check_responses
 from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.spec import DataSpec
 from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
@@ -57,6 +56,7 @@ from lmray.evaluate.row_choice import choose_scored_rows
 from lmray.evaluate.seen_rows import count_seen, leave_out_seen
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.episodes.chat import FEATURES
+from lmray.inference.output.responses import check_responses
 from lmray.job import EvaluateJob, Target
 from lmray.job.choices import record_choices
 from lmray.job.groups import list_group_columns

@@ -16,7 +16,6 @@ from lmray.config import dump_for_run_key
 from lmray.data.chat.template import SYSTEM, add_template_shims
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import read_prompts
-from lmray.data.responses import check_responses
 from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.generate.choices import ChosenValues, choose_for_prompts, turn_off_thinking
 from lmray.generate.facts import AdapterFacts, DataFacts, ModelFacts
@@ -26,6 +25,7 @@ from lmray.generate.teacher import TeacherPrompts, describe_synthesis
 from lmray.generate.tool_calls import check_tool_format
 from lmray.inference.engines._native.grammar import find_grammar_error, json_grammar
 from lmray.inference.engines.base import EngineConfig, SamplingParams, get_context_length
+from lmray.inference.output.responses import check_responses
 from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.pooling import ROUTES
 from lmray.inference.protocol.sampling_defaults import (

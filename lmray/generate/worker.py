@@ -10,10 +10,7 @@ from functools import partial
 from typing import Any
 
 from lmray.data.chat.control_tokens import decode_visible
-from lmray.data.detokenize import CompletionText
 from lmray.data.prompts import PromptRow
-from lmray.data.response_template import ResponseFormat, ResponseStream
-from lmray.data.responses import encode_answer_opening, get_response_format, join_reasoning
 from lmray.errors import CapacityError, DataError, LmrayError
 from lmray.generate.limits import tokenize_prompt
 from lmray.generate.plan import (
@@ -35,6 +32,9 @@ from lmray.generate.tool_calls import Tools, make_call_parser
 from lmray.inference.engines._gather import gather_or_cancel
 from lmray.inference.engines._native.loading import load_opened_model
 from lmray.inference.engines.base import Engine, Placement, Request
+from lmray.inference.output.detokenize import CompletionText
+from lmray.inference.output.response_template import ResponseFormat, ResponseStream
+from lmray.inference.output.responses import encode_answer_opening, get_response_format, join_reasoning
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.job.synthesize import has_server_teacher
 from lmray.models.kinds import enable_feature_cache

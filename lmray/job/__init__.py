@@ -26,10 +26,10 @@ from lmray.config.monitor import Monitor
 from lmray.config.paths import decoding_file_in, resolve_beside_job
 from lmray.config.reader import Reading
 from lmray.config.search import SchedulerConfig, SearchConfig, Seed, Space
-from lmray.data.filters.base import TextFilter
 from lmray.data.spec import DataSpec, PromptSpec
 from lmray.errors import ConfigError, did_you_mean
 from lmray.inference.engines.base import EngineConfig
+from lmray.inference.output.filters.base import TextFilter
 from lmray.job.base import EvaluateArgs, Job, Output
 from lmray.job.evaluate import EvaluateJob, Target
 from lmray.job.federate import FederateJob, Planning, Privacy, Protection, Site, Superlink

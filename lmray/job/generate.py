@@ -10,9 +10,9 @@ from lmray.component_types import ENGINES, FILTERS
 from lmray.config import Component, Config, HoldsPath
 from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, HttpLimits, RequestDefaults
 from lmray.config.generation import OutputFiles, SamplingArgs
-from lmray.data.filters.base import TextFilter
 from lmray.data.spec import PromptSpec
 from lmray.inference.engines.base import EngineConfig
+from lmray.inference.output.filters.base import TextFilter
 from lmray.job.base import Job
 from lmray.models.spec import ModelSpec
 from lmray.scheduling.resources.spec import Resources

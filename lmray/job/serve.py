@@ -14,11 +14,11 @@ from lmray.component_types import ENGINES, FILTERS
 from lmray.config import Component, Config, OmitFromRunKey, OneOrMore
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
-from lmray.data.filters.base import TextFilter
 from lmray.inference.engines._vllm.defaults import list_open_fields
 from lmray.inference.engines.auto import Auto
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.engines.best_available import BestAvailable
+from lmray.inference.output.filters.base import TextFilter
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
 from lmray.job.fine_tuning import FineTuning

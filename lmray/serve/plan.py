@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, HttpLimits, RequestDefaults
-from lmray.data.filters.base import TextFilter
 from lmray.errors import ArtifactError
 from lmray.inference.engines._vllm.defaults import Gpu, GpuDefaults
 from lmray.inference.engines.base import EngineConfig
+from lmray.inference.output.filters.base import TextFilter
 from lmray.inference.protocol.sampling_defaults import SamplingDefaults, select_sampling_defaults
 from lmray.job import EndpointMonitor
 from lmray.models.chat import DEFAULT_CHAT, ChatSettings

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from lmray.common.units import human_bytes
-from lmray.data.responses import HINT, find_response_problem, find_response_warning
+from lmray.inference.output.responses import HINT, find_response_problem, find_response_warning
 from lmray.inference.protocol.sampling_defaults import describe_sampling_defaults
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.models.loading.tokenizer import load_tokenizer

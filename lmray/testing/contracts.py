@@ -34,9 +34,9 @@ from lmray.data.base import DataRow, Example
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.batching.batch import collate
 from lmray.data.chat.turns import ROLES
-from lmray.data.filters.base import TextFilter
 from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import DataError
+from lmray.inference.output.filters.base import TextFilter
 from lmray.models.loading.load import load_model
 from lmray.models.ops.low_rank_mean import LowRank
 from lmray.store.metrics.events import extract_metrics, read_events

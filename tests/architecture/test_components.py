@@ -28,7 +28,7 @@ BASES = {
     "optim": "lmray.components.optim.base.OptimizerConfig",
     "schedules": "lmray.components.schedules.base.Schedule",
     "mappings": "lmray.data.base.Mapping",
-    "filters": "lmray.data.filters.base.TextFilter",
+    "filters": "lmray.inference.output.filters.base.TextFilter",
     "templates": "lmray.models.templates.base.ChatTemplate",
 }
 MEMBERS = [(family, name) for family, members in COMPONENT_TYPES.items() for name in members.names()]

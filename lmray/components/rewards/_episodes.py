@@ -55,8 +55,8 @@ def score_episodes(
 
 
 def to_reward_input(example: Example, episode: Episode) -> RewardInput:
-    from lmray.data.responses import join_reasoning
     from lmray.inference.episodes.chat import add_observation
+    from lmray.inference.output.responses import join_reasoning
 
     last = next(message for message in reversed(episode.messages) if message["role"] == "assistant")
     text = join_reasoning(last.get("reasoning_content", ""), last["content"])

@@ -62,7 +62,7 @@ class Refusals(Task):
     def run(self, model: HFModel, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
         import torch
 
-        from lmray.data.responses import read_response
+        from lmray.inference.output.responses import read_response
         from lmray.models.loading.load import get_stop_token_ids
         from lmray.models.precision import mixed_precision
 

@@ -10,11 +10,12 @@ from typing import Any, Protocol
 from transformers import PreTrainedTokenizerBase, TokenizersBackend
 
 from lmray.data.chat.control_tokens import get_control_tokens
-from lmray.data.detokenize import CompletionText, Detokenizer, StopStrings, count_partial_match
-from lmray.data.filters.base import FilterMatch, TextFilter
-from lmray.data.reasoning import CHANNEL_TOKENS, ChannelStream, ReasoningStream
-from lmray.data.response_template import ResponseStream
+from lmray.data.reasoning import CHANNEL_TOKENS, ChannelStream, count_partial_match
 from lmray.inference.engines.base import Request, TokenEvent, TokenLogprob
+from lmray.inference.output.detokenize import CompletionText, Detokenizer, StopStrings
+from lmray.inference.output.filters.base import FilterMatch, TextFilter
+from lmray.inference.output.reasoning import ReasoningStream
+from lmray.inference.output.response_template import ResponseStream
 from lmray.inference.protocol.filters import FilterChain, filter_tool_call
 from lmray.inference.protocol.tokens import TokenInfo
 from lmray.inference.protocol.tools import ToolCallParser

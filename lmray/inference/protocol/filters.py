@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from lmray.data.filters.base import FilterMatch, TextFilter
+from lmray.inference.output.filters.base import FilterMatch, TextFilter
 from lmray.inference.protocol.json_text import map_json_values
 
 

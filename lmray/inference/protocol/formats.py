@@ -18,14 +18,15 @@ from lmray.data.chat.contents import IMAGE_MARK, list_images
 from lmray.data.chat.control_tokens import find_prompt_block
 from lmray.data.chat.template import Messages, render
 from lmray.data.chat.tool_calls import order_results, read_tools
-from lmray.data.filters.base import TextFilter
 from lmray.data.question import format_choice
-from lmray.data.reasoning import FINAL_HEADER, ChannelStream, ReasoningStream, has_channels
-from lmray.data.response_template import ResponseStream
-from lmray.data.responses import encode_answer_opening, find_response_problem, get_response_format
+from lmray.data.reasoning import FINAL_HEADER, ChannelStream, has_channels
 from lmray.data.tokenization.decisions import DecisionPrompt
 from lmray.errors import LmrayError
 from lmray.inference.engines.base import Request
+from lmray.inference.output.filters.base import TextFilter
+from lmray.inference.output.reasoning import ReasoningStream
+from lmray.inference.output.response_template import ResponseStream
+from lmray.inference.output.responses import encode_answer_opening, find_response_problem, get_response_format
 from lmray.inference.protocol.completion import CompletionBuilder, DelayedStops, Delta, TokenizedPrompt
 from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.failures import RequestError, make_too_long_error

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from lmray.data.chat.template import render
 from lmray.data.reasoning import MARKER_TOKENS, has_channels, split_reasoning
-from lmray.data.response_template import TOOL_CALLS, ResponseFormat, ResponseStream
-from lmray.data.responses import get_response_format
 from lmray.data.tokenization.spans import encode
+from lmray.inference.output.response_template import TOOL_CALLS, ResponseFormat, ResponseStream
+from lmray.inference.output.responses import get_response_format
 from lmray.inference.protocol.messages import Function
 from lmray.inference.protocol.tools import ToolCallFormat, ToolCallParser, ToolCalls
 from lmray.inference.protocol.tools_bare import (

@@ -14,7 +14,7 @@ from abc import abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from lmray.data.detokenize import count_partial_match
+from lmray.data.reasoning import count_partial_match
 from lmray.inference.engines._native.grammar import FLEXIBLE_SPACE
 from lmray.inference.protocol.messages import Function
 from lmray.inference.protocol.tools import (

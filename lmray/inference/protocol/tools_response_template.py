@@ -1,7 +1,7 @@
 """Tool calls as a tokenizer's `response_template` describes them, parsed by the streaming parser of `transformers`.
 
 Where reasoning markers split a model's responses, only the template's field `tool_calls` is used. Where the template
-does, `lmray.data.response_template.ResponseStream` has parsed the calls already.
+does, `lmray.inference.output.response_template.ResponseStream` has parsed the calls already.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from lmray.data.detokenize import count_partial_match
+from lmray.data.reasoning import count_partial_match
 from lmray.inference.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call
 
 OPEN = "<tool_call>"

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from transformers import PreTrainedTokenizerBase
 
-from lmray.data.filters.base import TextFilter
+from lmray.inference.output.filters.base import TextFilter
 from lmray.inference.protocol.completion import TokenizedPrompt
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.inference.protocol.filters import FilterChain, select_completion_filters, select_prompt_filters

@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
 from lmray.common.logs import get_logger
-from lmray.data.filters.base import FilterMatch
 from lmray.inference.engines.base import TokenEvent
+from lmray.inference.output.filters.base import FilterMatch
 from lmray.serve.monitoring.metrics import GatewayMetrics
 
 CLIENT_CLOSED = 499

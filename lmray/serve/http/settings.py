@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from transformers import PreTrainedTokenizerBase
 
 from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, HttpLimits, RequestDefaults
-from lmray.data.filters.base import TextFilter
+from lmray.inference.output.filters.base import TextFilter
 from lmray.inference.protocol.sampling_defaults import SamplingDefaults
 from lmray.inference.protocol.trained import CallDefaults
 from lmray.models.pooling.spec import PoolingSpec

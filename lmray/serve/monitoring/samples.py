@@ -20,11 +20,11 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.config.monitor import Monitor
 from lmray.data.chat.control_tokens import decode_visible
-from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import split_reasoning
-from lmray.data.responses import get_response_format, read_response
 from lmray.errors import RemoteError
 from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.output.filters.base import TextFilter
+from lmray.inference.output.responses import get_response_format, read_response
 from lmray.inference.protocol.filters import FilterChain, filter_tool_call, select_completion_filters
 from lmray.inference.protocol.tool_formats import parse_tool_calls
 from lmray.inference.protocol.tools_tagged import CLOSE, OPEN

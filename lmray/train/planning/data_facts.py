@@ -20,11 +20,11 @@ from lmray.data.chat.template import TOOL_CALLS, drops_speaker_names
 from lmray.data.examples import DatasetSplits
 from lmray.data.readers.unused_columns import LIKELY_INPUT
 from lmray.data.replay import ReplaySample, describe_replay
-from lmray.data.responses import HINT as RESPONSE_HINT
-from lmray.data.responses import find_response_problem, find_response_warning
 from lmray.data.sources.sampling import SAMPLE_HINT
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
+from lmray.inference.output.responses import HINT as RESPONSE_HINT
+from lmray.inference.output.responses import find_response_problem, find_response_warning
 from lmray.inference.protocol.tool_formats import get_tool_format
 from lmray.job import TrainJob
 from lmray.job.groups import list_group_columns

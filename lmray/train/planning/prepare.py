@@ -32,7 +32,6 @@ from lmray.data.images.reader import TakesImages
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.question import Question
 from lmray.data.replay import ReplaySample, append_replay, read_replay_rows, sample_replay
-from lmray.data.responses import check_responses
 from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.sources.sampling import call_or_sample
 from lmray.data.splitting.group_ids import hash_group
@@ -46,6 +45,7 @@ from lmray.evaluate.evaluator import check_tasks, reads_answers
 from lmray.evaluate.groups import check_group_columns
 from lmray.evaluate.retention import check_retention
 from lmray.inference.episodes.chat import FEATURES
+from lmray.inference.output.responses import check_responses
 from lmray.job import TrainJob
 from lmray.models.kernels.packing_support import PackingSupport, probe_packing_support
 from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer

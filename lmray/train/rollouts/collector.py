@@ -26,12 +26,12 @@ from lmray.context import RunContext
 from lmray.data.base import Example
 from lmray.data.caching.digests import hash_tokenizer_input
 from lmray.data.chat.contents import list_images
-from lmray.data.responses import Response, decode_output, read_response
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.inference.engines.base import SampledCompletion, SamplingInput, SamplingParams
 from lmray.inference.episodes.episode import Episode, check_broken
 from lmray.inference.episodes.loop import EpisodeRequest
 from lmray.inference.episodes.monitor import ToolMonitor
+from lmray.inference.output.responses import Response, decode_output, read_response
 from lmray.job import TrainJob
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.store.storage.files import sha256_json

@@ -7,17 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lmray.data.base import Example
-from lmray.data.reasoning import (
-    MARKERS,
-    ChannelStream,
-    ReasoningStream,
-    find_open_block,
-    find_output_markers,
-    split_reasoning,
-)
+from lmray.data.reasoning import MARKERS, ChannelStream, find_open_block, find_output_markers, split_reasoning
 from lmray.data.tokenization.table import IGNORED
 from lmray.data.tokenization.tokenize import encode_prompt, tokenize_all
 from lmray.errors import DataError
+from lmray.inference.output.reasoning import ReasoningStream
 from lmray.testing.tiny import CHATML, tiny_tokenizer
 
 THINK = MARKERS[0]

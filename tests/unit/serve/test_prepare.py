@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from lmray.data.filters import base as filters
 from lmray.errors import ArtifactError, CapacityError, ConfigError
+from lmray.inference.output.filters import base as filters
 from lmray.job import ServeJob
 from lmray.models.loading import quantization
 from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer

@@ -11,12 +11,12 @@ import torch
 
 from lmray.components.tasks._judge.chat import ChatReply
 from lmray.components.tasks._judge.config import JudgeConfig
-from lmray.data.responses import find_response_problem, read_response
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import ArtifactError, ConfigError, ContextLengthError
 from lmray.inference.engines._native.loading import load_opened_model
 from lmray.inference.engines.base import EngineConfig, Placement, Request, SamplingParams
 from lmray.inference.engines.native import Native
+from lmray.inference.output.responses import find_response_problem, read_response
 from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import get_stop_token_ids, load_config, load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model

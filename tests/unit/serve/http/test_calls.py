@@ -12,13 +12,13 @@ import pytest
 
 from lmray.config.endpoint import RequestDefaults
 from lmray.data.base import DataRow
-from lmray.data.filters.regex import Regex
 from lmray.data.mappings.messages import Messages
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.decisions import DecisionPrompt
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import ArtifactError
 from lmray.inference.engines.base import TokenEvent
+from lmray.inference.output.filters.regex import Regex
 from lmray.inference.protocol.replies import ModelCard
 from lmray.models.call import DECISION_ROUTE, ModelCall
 from lmray.serve.fleet.fleet import Fleet

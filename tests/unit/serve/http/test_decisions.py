@@ -12,10 +12,10 @@ from unittest.mock import Mock, patch
 import httpx
 import pytest
 
-from lmray.data.filters.regex import Regex
 from lmray.data.question import Calibration, PosedQuestion
 from lmray.errors import ArtifactError
 from lmray.inference.engines.base import Request, TokenEvent, TokenLogprob
+from lmray.inference.output.filters.regex import Regex
 from lmray.inference.protocol.decisions import DecisionReply
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http import decisions

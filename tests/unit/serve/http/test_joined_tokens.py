@@ -8,9 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from lmray.data.filters.regex import Regex
-from lmray.data.reasoning import ChannelStream, ReasoningStream
+from lmray.data.reasoning import ChannelStream
 from lmray.inference.engines.base import Request, SamplingParams, TokenEvent
+from lmray.inference.output.filters.regex import Regex
+from lmray.inference.output.reasoning import ReasoningStream
 from lmray.inference.protocol.completion import CompletionBuilder, Delta
 from lmray.inference.protocol.tools_tagged import HermesParser
 from lmray.serve.fleet.retry import Attempts, RequestGroup

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from lmray.data.filters.regex import Regex
 from lmray.inference.engines.base import SamplingParams
+from lmray.inference.output.filters.regex import Regex
 from lmray.inference.protocol.fields import IGNORED_HEADER, MAX_LISTED_FIELDS, UNSUPPORTED_FIELDS
 from lmray.testing.tiny import CHATML
 from tests.unit.serve.conftest import MAX_LENGTH

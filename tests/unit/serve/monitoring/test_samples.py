@@ -12,9 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 from lmray.config.monitor import Monitor
-from lmray.data.filters.regex import Regex
 from lmray.errors import LmrayError, RemoteError
 from lmray.inference.engines.base import Request, SamplingParams, TokenEvent, TokenLogprob
+from lmray.inference.output.filters.regex import Regex
 from lmray.scheduling.autoscaling import PRESETS
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.models.canaries import Canaries

@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
-from lmray.data.filters.regex import Regex
+from lmray.inference.output.filters.regex import Regex
 from lmray.serve.http import generation
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.intake import MAX_INLINE_SIZE, NUM_TOKENIZER_THREADS

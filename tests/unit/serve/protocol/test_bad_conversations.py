@@ -7,7 +7,7 @@ import json
 import pytest
 
 from lmray.config.endpoint import HttpLimits
-from lmray.data.filters.regex import Regex
+from lmray.inference.output.filters.regex import Regex
 from lmray.inference.protocol.fields import IGNORED_HEADER
 from lmray.inference.protocol.openai import ChatRequest
 from tests.unit.serve.fakes import FakeBackend

@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from lmray.data.filters.base import TextFilter
-from lmray.data.filters.regex import Regex
 from lmray.errors import ConfigError
+from lmray.inference.output.filters.base import TextFilter
+from lmray.inference.output.filters.regex import Regex
 from lmray.inference.protocol.filters import FilterChain
 from lmray.job import load
 from tests.unit.serve.fakes import FakeBackend

@@ -8,7 +8,7 @@ from typing import Any
 import openai
 import pytest
 
-from lmray.data.filters.regex import Regex
+from lmray.inference.output.filters.regex import Regex
 from lmray.serve.client import stream_chat
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening

@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from lmray.data.detokenize import REPLACEMENT, Detokenizer, StopStrings, count_partial_match
+from lmray.data.reasoning import count_partial_match
+from lmray.inference.output.detokenize import REPLACEMENT, Detokenizer, StopStrings
 from lmray.testing.tiny import tiny_tokenizer
 
 TOKENIZER = tiny_tokenizer()

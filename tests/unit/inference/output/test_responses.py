@@ -6,18 +6,18 @@ import pickle
 
 import pytest
 
-from lmray.data import responses
 from lmray.data.chat.template import add_template_shims
-from lmray.data.response_template import ResponseStream
-from lmray.data.responses import (
+from lmray.data.tokenization.tokenize import encode, encode_prompt
+from lmray.errors import ArtifactError
+from lmray.inference.output import responses
+from lmray.inference.output.response_template import ResponseStream
+from lmray.inference.output.responses import (
     check_responses,
     find_response_problem,
     find_response_warning,
     get_response_format,
     read_response,
 )
-from lmray.data.tokenization.tokenize import encode, encode_prompt
-from lmray.errors import ArtifactError
 from lmray.models.templates.alpaca import Alpaca
 from lmray.models.templates.chatml import Chatml
 from lmray.models.templates.plain import Plain

@@ -1,7 +1,7 @@
 """Personally identifiable information (PII), detected by Microsoft's `presidio-analyzer`; needs `lmray[pii]`.
 
 Only the pattern and checksum recognizers are used. No language model is loaded, so names and places are not detected.
-Scripts without spaces are normalized as in `lmray.data.filters._segments`.
+Scripts without spaces are normalized as in `lmray.inference.output.filters._segments`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, field_validator
 
-from lmray.data.filters._segments import MatchSpan, SegmentedStream
-from lmray.data.filters.base import Action, FilterStream, TextFilter
 from lmray.errors import ConfigError
+from lmray.inference.output.filters._segments import MatchSpan, SegmentedStream
+from lmray.inference.output.filters.base import Action, FilterStream, TextFilter
 
 Kind = Literal["EMAIL_ADDRESS", "PHONE_NUMBER", "CREDIT_CARD", "IBAN_CODE", "CRYPTO", "IP_ADDRESS", "US_SSN", "URL"]
 MIN_SCORE = 0.4

@@ -17,8 +17,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lmray.data.chat.control_tokens import get_control_tokens
-from lmray.data.detokenize import Detokenizer, StopStrings
-from lmray.data.reasoning import ReasoningStream, find_open_block
+from lmray.data.reasoning import find_open_block
+from lmray.inference.output.detokenize import Detokenizer, StopStrings
+from lmray.inference.output.reasoning import ReasoningStream
 from lmray.models import transformers_internals
 
 if TYPE_CHECKING:

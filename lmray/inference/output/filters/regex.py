@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import Field, field_validator
 
-from lmray.data.filters.base import Action, FilterStream, TextFilter
+from lmray.inference.output.filters.base import Action, FilterStream, TextFilter
 
 
 class Regex(TextFilter):

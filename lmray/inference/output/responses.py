@@ -1,8 +1,8 @@
 """Reads a model's response to a conversation, and finds out how: by rendering a turn and parsing it back.
 
 There are two parsers. That of `lmray.data.reasoning` drops control tokens and knows the common reasoning markers. That
-of `lmray.data.response_template` follows the tokenizer's `response_template`. The second is used unless the first gives
-the same fields, for a fraction of the time per token, or the `response_template` describes another chat template, as it
+of `response_template.py` follows the tokenizer's `response_template`. The second is used unless the first gives the
+same fields, for a fraction of the time per token, or the `response_template` describes another chat template, as it
 does after `model.chat_template`.
 
 If neither reads the turn, and dropping control tokens runs its parts together, the model is refused wherever its
@@ -21,7 +21,9 @@ from lmray.data.base import Example
 from lmray.data.chat.control_tokens import decode_visible, find_prompt_block, get_control_tokens
 from lmray.data.chat.template import render
 from lmray.data.reasoning import MARKERS, ReasoningMarkers, has_channels, split_reasoning
-from lmray.data.response_template import (
+from lmray.data.tokenization.spans import encode, render_turns
+from lmray.errors import ArtifactError, LmrayError
+from lmray.inference.output.response_template import (
     CONTENT,
     PARSE_ERRORS,
     TOOL_CALLS,
@@ -29,8 +31,6 @@ from lmray.data.response_template import (
     ResponseStream,
     unescape_patterns,
 )
-from lmray.data.tokenization.spans import encode, render_turns
-from lmray.errors import ArtifactError, LmrayError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from lmray.data.reasoning import count_partial_match
+
 REPLACEMENT = "\ufffd"
 """The decoder's output for invalid or incomplete UTF-8."""
 _MAX_HELD = 3
@@ -175,16 +177,3 @@ class CompletionText:
         if self._stops.stopped:
             return text, "stop"
         return (text, None) if finish_reason is None else (text + self._stops.finish(), finish_reason)
-
-
-def count_partial_match(text: str, targets: Sequence[str]) -> int:
-    """Length of the longest suffix of `text` that is a proper prefix of one of `targets`."""
-    longest = 0
-    for target in targets:
-        # Only where the target's first character stands can a prefix begin, and most texts have none.
-        start = text.find(target[:1], max(0, len(text) - len(target) + 1))
-        while start >= 0 and not target.startswith(text[start:]):
-            start = text.find(target[:1], start + 1)
-        if start >= 0:
-            longest = max(longest, len(text) - start)
-    return longest

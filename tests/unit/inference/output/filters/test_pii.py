@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from lmray.data.filters._segments import MatchSpan
-from lmray.data.filters.pii import Pii, merge_overlaps
 from lmray.errors import ConfigError
+from lmray.inference.output.filters._segments import MatchSpan
+from lmray.inference.output.filters.pii import Pii, merge_overlaps
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.data.filters._segments import MAX_LENGTH, MatchSpan, SegmentedStream, normalize_text
+from lmray.inference.output.filters._segments import MAX_LENGTH, MatchSpan, SegmentedStream, normalize_text
 
 NUMBER = re.compile(r"\b[A-Z]{2}\d\d(?: \w{1,4}){2,6}\b|\b\d{4}(?: \d{4}){3}\b|[\w.]+@[\w.]+\w")
 WORDS = st.sampled_from(
