@@ -191,6 +191,34 @@ def train(
         OutOfMemoryError: This rank ran out of memory. A single rank retries first, if `resources.on_oom` allows it.
     """
     started = time.time()
+    job, prepared = _prepare_rank(job, ctx, plan, prepared)
+    should_hand_over = partial(_can_end_elsewhere, job, ctx) if may_hand_over else lambda: False
+
+    # Only rank 0 plans: a plan depends on the machine, and all ranks must run the same one.
+    planned = ctx.broadcast_from_rank0(lambda: _plan_run(job, prepared, ctx, plan, machines))
+    if isinstance(planned, Result):  # the run had finished already
+        return planned
+
+    record = _check_start(job, planned, prepared, ctx, is_site=federated_round is not None)
+    job = resume_recovery(job, dump_facts(planned.model))
+    job = drop_unscorable_tasks(add_quantized_loss(job), has_references=bool(prepared.references))
+    planned = _check_kernels(job, planned, prepared, ctx)
+    if federated_round is not None:
+        until = federated_round.end_step
+
+    def attempt(plan: TrainPlan, micro_batch: int) -> Result:
+        options = _TrainerOptions(micro_batch, until, callbacks, promote, federated_round, should_hand_over)
+        if record is not None:
+            return _end_trained_run(job, plan, prepared, ctx, record, options, handover, started=started)
+        return _attempt(job, plan, prepared, ctx, options, started=started)
+
+    return _retry_with_less_memory(attempt, job, planned, prepared, ctx)
+
+
+def _prepare_rank(
+    job: TrainJob, ctx: RunContext, plan: TrainPlan | None, prepared: PreparedTraining | None
+) -> tuple[TrainJob, PreparedTraining]:
+    """Sets up this process, and returns the job with its run's values, and its model and data. Collective."""
     torch.set_num_threads(ctx.threads)
     limit_onednn_cache()
     enable_expandable_segments(ctx.device)
@@ -201,44 +229,46 @@ def train(
         if plan is None and prepared is None and ctx.folder == run_folder(job):
             job = resume_job(job, ctx.folder)
         prepared = prepared or prepare_training(job)
-    should_hand_over = partial(_can_end_elsewhere, job, ctx) if may_hand_over else lambda: False
+    return job, prepared
 
-    # Only rank 0 plans: a plan depends on the machine, and all ranks must run the same one.
-    planned = ctx.broadcast_from_rank0(lambda: _plan_run(job, prepared, ctx, plan, machines))
-    if isinstance(planned, Result):  # the run had finished already
-        return planned
 
+def _check_start(
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, *, is_site: bool
+) -> TrainingRecord | None:
+    """Checks each rank's data and disk, and returns the run's record if it is trained already. Collective."""
     record = None
-    if federated_round is None:
-        record = ctx.broadcast_from_rank0(partial(read_training_record, job, planned, ctx.folder))
+    if not is_site:
+        record = ctx.broadcast_from_rank0(partial(read_training_record, job, plan, ctx.folder))
     with ctx.sync_errors():
-        _check_same_data(planned, prepared, ctx)
-        if federated_round is None and record is None:  # a federated round saves no final result
-            check_worker_disk(job, planned, ctx)
-    job = resume_recovery(job, dump_facts(planned.model))
-    job = drop_unscorable_tasks(add_quantized_loss(job), has_references=bool(prepared.references))
-    planned = _check_kernels(job, planned, prepared, ctx)
-    if federated_round is not None:
-        until = federated_round.end_step
+        _check_same_data(plan, prepared, ctx)
+        if not is_site and record is None:  # a federated round saves no final result
+            check_worker_disk(job, plan, ctx)
+    return record
 
-    planned_job = job.with_planned(planned.settings)
+
+def _retry_with_less_memory(
+    attempt: Callable[[TrainPlan, int], Result],
+    job: TrainJob,
+    plan: TrainPlan,
+    prepared: PreparedTraining,
+    ctx: RunContext,
+) -> Result:
+    """Calls `attempt` with a plan and the rows of a micro-batch, until it no longer runs out of memory. Collective."""
+    planned_job = job.with_planned(plan.settings)
 
     # After running out of memory, `handle_oom` either raises or lets the next attempt take less.
     while True:
         micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(planned_job, ctx))
-        if planned.keeps_attention:
-            planned = ctx.broadcast_from_rank0(partial(_choose_recomputation, job, planned, ctx))
-        options = _TrainerOptions(micro_batch, until, callbacks, promote, federated_round, should_hand_over)
+        if plan.keeps_attention:
+            plan = ctx.broadcast_from_rank0(partial(_choose_recomputation, job, plan, ctx))
         matmul_precision = allow_tf32() if job.train.tf32 else nullcontext()
         try:
             with matmul_precision:
-                if record is not None:
-                    return _end_trained_run(job, planned, prepared, ctx, record, options, handover, started=started)
-                return _attempt(job, planned, prepared, ctx, options, started=started)
+                return attempt(plan, micro_batch)
         except StepOutOfMemoryError as error:
-            oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank, keeps_attention=planned.keeps_attention)
+            oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank, keeps_attention=plan.keeps_attention)
         # Handled outside `except`, where the traceback would keep the model in memory.
-        handle_oom(planned_job, planned, prepared, ctx, oom)
+        handle_oom(planned_job, plan, prepared, ctx, oom)
 
 
 def _can_end_elsewhere(job: TrainJob, ctx: RunContext) -> bool:
