@@ -34,7 +34,7 @@ from lmray.errors import CapacityError, DataError, DivergenceError
 from lmray.evaluate.groups import has_same_groups
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
-from lmray.job.ending import evaluates_on_shards
+from lmray.job.ending import has_sharded_tasks
 from lmray.job.inputs import record_run_inputs
 from lmray.job.stored import write_stored_job
 from lmray.models.loading.load import get_pad_token_id
@@ -56,33 +56,27 @@ from lmray.train.choices import resume_job
 from lmray.train.ending.final_evaluation import (
     EvaluationStoppedError,
     cache_final_losses,
-    check_stop,
     recover_final_losses,
     save_final_model,
 )
 from lmray.train.ending.finished import (
-    FinishedTrainer,
+    TrainedRun,
     TrainingRecord,
     check_result_is_kept,
     is_trained,
     read_training_record,
 )
-from lmray.train.ending.handover import Handover
+from lmray.train.ending.handover import AttemptTimes, Handover
 from lmray.train.ending.probe import BestProbeCallback, save_probe
 from lmray.train.ending.result import BASE_MODEL_FIELDS, get_resume_hint
-from lmray.train.ending.sharded_evaluation import evaluate_on_shards
 from lmray.train.ending.stages import (
-    end_after_handover,
-    end_alone,
     end_run,
-    explain_errors,
-    make_handover,
+    remove_leftovers,
     set_aside_result,
     watch_ending,
 )
 from lmray.train.guards.allocator import enable_expandable_segments
 from lmray.train.guards.out_of_memory import (
-    EVALUATING,
     StepOutOfMemoryError,
     catch_oom,
     choose_micro_batch_size,
@@ -137,8 +131,8 @@ class _TrainerOptions:
     promote: Promote | None
     federated_round: LocalRound | None
     """The round to train, if this is a site of a federation."""
-    should_hand_over: Callable[[], bool]
-    """Says on rank 0, once the model is saved, whether other workers are to end the run."""
+    hand_over: Callable[[Handover], bool]
+    """Offers the ending to other workers, and returns whether they take it."""
 
 
 def read_finished_result(
@@ -170,7 +164,7 @@ def train(
     promote: Promote | None = None,
     federated_round: LocalRound | None = None,
     callbacks: Sequence[TrainerCallback] = (),
-    may_hand_over: bool = False,
+    on_handover: Callable[[Handover], None] | None = None,
     handover: Handover | None = None,
 ) -> Result:
     """Runs `job` to its end or until asked to stop, resuming from the last committed checkpoint.
@@ -183,8 +177,8 @@ def train(
         promote: Is asked at step `until`, and may name a later step at which to stop.
         federated_round: Trains only this round of a federation.
         callbacks: They run after the built-in callbacks and the job's callbacks.
-        may_hand_over: Lets rank 0 return a `Handover` instead of the result, once the ending needs no other rank.
-        handover: What an earlier call has returned. This call ends that run, and may have fewer ranks.
+        on_handover: Lets the run stop once its ending needs no other rank. Rank 0 then calls it.
+        handover: What `on_handover` got in an earlier call. This call ends that run, and may have fewer ranks.
 
     Raises:
         ConfigError: The job cannot be planned, or the run folder holds another run. See `make_plan` for other errors.
@@ -192,7 +186,7 @@ def train(
     """
     started = time.time()
     job, prepared = _prepare_rank(job, ctx, plan, prepared)
-    should_hand_over = partial(_can_end_elsewhere, job, ctx) if may_hand_over else lambda: False
+    hand_over = partial(_hand_over, job, ctx, on_handover)
 
     # Only rank 0 plans: a plan depends on the machine, and all ranks must run the same one.
     planned = ctx.broadcast_from_rank0(lambda: _plan_run(job, prepared, ctx, plan, machines))
@@ -207,10 +201,10 @@ def train(
         until = federated_round.end_step
 
     def attempt(plan: TrainPlan, micro_batch: int) -> Result:
-        options = _TrainerOptions(micro_batch, until, callbacks, promote, federated_round, should_hand_over)
+        options = _TrainerOptions(micro_batch, until, callbacks, promote, federated_round, hand_over)
         if record is not None:
-            return _end_trained_run(job, plan, prepared, ctx, record, options, handover, started=started)
-        return _attempt(job, plan, prepared, ctx, options, started=started)
+            return _end_again(job, plan, prepared, ctx, record, options, handover, started=started)
+        return _fit_and_end(job, plan, prepared, ctx, options, started=started)
 
     return _retry_with_less_memory(attempt, job, planned, prepared, ctx)
 
@@ -271,59 +265,7 @@ def _retry_with_less_memory(
         handle_oom(planned_job, plan, prepared, ctx, oom)
 
 
-def _can_end_elsewhere(job: TrainJob, ctx: RunContext) -> bool:
-    """Whether new workers would end the run as this process does. They read the job's inputs again, and would refuse
-    a dataset that was overwritten during the training."""
-    if not (ctx.folder / TRAINED).is_file():  # a job's callbacks await the result in this process
-        return False
-
-    with suppress(Exception):  # whatever a reader raises, this process can still end the run
-        load_stored_plan(job, prepare_training(job), ctx.folder)
-        if has_same_ending_inputs(job, ctx.folder):
-            return True
-
-    found = "an input has changed during the training, or cannot be read again"
-    ctx.retry.log(f"run `{job.name}`: note: {found}, so the workers stay until the run has ended")
-    return False
-
-
-def _end_trained_run(
-    job: TrainJob,
-    plan: TrainPlan,
-    prepared: PreparedTraining,
-    ctx: RunContext,
-    record: TrainingRecord,
-    options: _TrainerOptions,
-    handover: Handover | None,
-    *,
-    started: float,
-) -> Result:
-    """Makes one attempt at a run that is trained already, or continues that of `handover`, and tells the trackers."""
-    if handover is None:
-        ctx.begin_attempt(record.state["step"])
-    tracking = None
-    if ctx.rank == 0:
-        tracking = _make_tracking_callback(job, plan, ctx)
-        tracking.start()
-
-    result = None  # what the trackers get after an error
-    try:
-        if handover is None:
-            result = end_alone(
-                job, plan, prepared, ctx, record, started=started, should_hand_over=options.should_hand_over
-            )
-        else:
-            result = end_after_handover(job, plan, prepared, ctx, record, handover, started=started)
-        return result
-    except EvaluationStoppedError:
-        result = _make_stopped_result(ctx, started)
-        return result
-    finally:
-        if tracking is not None:
-            tracking.on_run_end(result)
-
-
-def _attempt(
+def _fit_and_end(
     job: TrainJob,
     plan: TrainPlan,
     prepared: PreparedTraining,
@@ -332,7 +274,7 @@ def _attempt(
     *,
     started: float,
 ) -> Result:
-    """Makes one attempt at the run: resumes from the last checkpoint, trains, then saves and evaluates the model."""
+    """Makes one attempt at the run: resumes from the last checkpoint, trains, saves the model, and ends the run."""
     # A method that slices prunes the model first. Training the smaller model is then called its recovery.
     recovery = None
     if job.method.slices:
@@ -346,28 +288,104 @@ def _attempt(
     if options.federated_round is not None:
         options.federated_round.begin(trainer)
     ctx.begin_attempt(trainer.last_logged_step)
+    prepare_s = time.time() - started
+    is_site = options.federated_round is not None
 
+    def work() -> Result:
+        if not _fit(trainer, options.federated_round):
+            return _make_stopped_result(ctx, started)
+        times = AttemptTimes(started, time.time(), prepare_s)
+
+        on_shards = has_sharded_tasks(job, plan.loading)
+        record = _save_training(trainer, recovery, options, on_shards=on_shards)
+        if record is None:  # rank 0 needs this rank no more
+            return Result("succeeded", str(ctx.folder))
+
+        run = TrainedRun(job, plan, prepared, ctx, record, is_site=is_site)
+        result = end_run(run, times, on_shards=on_shards, hand_over=options.hand_over)
+
+        # A job with callbacks gets its record only now. Another ending needs the losses, which the result lacks.
+        if ctx.rank == 0 and not is_site and result.status == "succeeded" and not (ctx.folder / TRAINED).is_file():
+            _save_record(record, ctx)
+        return result
+
+    return _tell_outcome(trainer.callbacks, work, ctx, started)
+
+
+def _end_again(
+    job: TrainJob,
+    plan: TrainPlan,
+    prepared: PreparedTraining,
+    ctx: RunContext,
+    record: TrainingRecord,
+    options: _TrainerOptions,
+    handover: Handover | None,
+    *,
+    started: float,
+) -> Result:
+    """Makes one attempt at a run that is trained already, or continues the attempt of `handover`."""
+    if handover is None:
+        ctx.begin_attempt(record.state["step"])
+        if ctx.world_size == 1:
+            plan = replace(plan, loading="whole")
+        now = time.time()
+        times = AttemptTimes(started, now, prepare_s=now - started)
+    else:
+        plan = replace(plan, loading=handover.loading)
+        times = handover.continue_times(started, ctx.world_size)
+
+    remove_leftovers(ctx)
+    trackers: list[TrainerCallback] = []
+    if ctx.rank == 0:
+        tracking = _make_tracking_callback(job, plan, ctx)
+        tracking.start()
+        trackers.append(tracking)
+
+    run = TrainedRun(job, plan, prepared, ctx, record)
+    on_shards = handover is None and has_sharded_tasks(job, plan.loading)
+    work = partial(end_run, run, times, on_shards=on_shards, hand_over=options.hand_over)
+    return _tell_outcome(trackers, work, ctx, started)
+
+
+def _tell_outcome(
+    callbacks: Sequence[TrainerCallback], work: Callable[[], Result], ctx: RunContext, started: float
+) -> Result:
+    """Returns the result of `work`, which the callbacks get too."""
     result = None  # what the callbacks get after an error
     try:
-        result = _train_and_finish(trainer, options, started=started, recovery=recovery)
-        return result
+        result = work()
     except EvaluationStoppedError:
         result = _make_stopped_result(ctx, started)
-        return result
     finally:
-        for callback in trainer.callbacks:
+        for callback in callbacks:
             callback.on_run_end(result)
+    return result
 
 
-def _train_and_finish(
-    trainer: Trainer, options: _TrainerOptions, *, started: float, recovery: Recovery | None
-) -> Result:
-    """Trains on all ranks; rank 0 then saves, evaluates and registers the model. Raises EvaluationStoppedError if the
-    run is asked to stop after its last step."""
+def _hand_over(
+    job: TrainJob, ctx: RunContext, on_handover: Callable[[Handover], None] | None, handover: Handover
+) -> bool:
+    """Passes on `handover` if new workers would end the run as this process does. They read the job's inputs again,
+    and would refuse a dataset that was overwritten during the training."""
+    if on_handover is None:
+        return False
+    if not (ctx.folder / TRAINED).is_file():  # a job's callbacks await the result in this process
+        return False
+
+    with suppress(Exception):  # whatever a reader raises, this process can still end the run
+        load_stored_plan(job, prepare_training(job), ctx.folder)
+        if has_same_ending_inputs(job, ctx.folder):
+            on_handover(handover)
+            return True
+
+    found = "an input has changed during the training, or cannot be read again"
+    ctx.retry.log(f"run `{job.name}`: note: {found}, so the workers stay until the run has ended")
+    return False
+
+
+def _fit(trainer: Trainer, federated_round: LocalRound | None) -> bool:
+    """Trains on all ranks, and returns whether the last step is done."""
     ctx = trainer.ctx
-    federated_round = options.federated_round
-    prepare_s = time.time() - started
-
     with watch_for_hangs(ctx, trainer.job.resources.step_timeout_s):
         if federated_round is None and trainer.plan.steps:  # otherwise nothing is saved from this model
             with catch_oom(None, activity=GATHERING):
@@ -376,64 +394,62 @@ def _train_and_finish(
             is_done = trainer.train()
         if federated_round is not None:
             federated_round.end(trainer)
-        if not is_done:
-            return _make_stopped_result(ctx, started)
-
-        peaks = trainer.gather_peak_memory()
-        eval_started = time.time()
-        with catch_oom(None, activity=GATHERING):
-            # A probe holds training rows, and a site's folder may be in the federation's store.
-            if federated_round is None:
-                save_probe(trainer)
-            trained = _make_trained_model(trainer, recovery)
-        record = _finish_together(trainer, trained, peaks, options)
-
-    # Rank 0 continues alone. The others leave, so that none waits in a collective for as long as it evaluates.
-    if ctx.rank != 0:
-        return Result("succeeded", str(ctx.folder))
-
-    if record is None:
-        check_stop(ctx)
-        with watch_ending(trainer.job, ctx):
-            record = _save_training(trainer, trained, peaks, options)
-    if options.should_hand_over():
-        return make_handover(trainer.plan, ctx, started=started, eval_started=eval_started, prepare_s=prepare_s)
-
-    result = end_run(
-        FinishedTrainer.from_trainer(trainer),
-        trained,
-        record,
-        started=started,
-        eval_started=eval_started,
-        prepare_s=prepare_s,
-        is_site=federated_round is not None,
-    )
-
-    # A job with callbacks gets its record only now. Another ending needs the losses, which the result does not have.
-    if federated_round is None and result.status == "succeeded" and not (ctx.folder / TRAINED).is_file():
-        _save_record(record, ctx)
-    return result
+    return is_done
 
 
 def _save_training(
-    trainer: Trainer, trained: TrainedModel, peaks: Sequence[float], options: _TrainerOptions
-) -> TrainingRecord:
-    """Saves the model, and then the record by which a later attempt needs no trainer. On rank 0."""
+    trainer: Trainer, recovery: Recovery | None, options: _TrainerOptions, *, on_shards: bool
+) -> TrainingRecord | None:
+    """Saves the trained model, frees it, and returns the record of its training. Collective.
+
+    The other ranks get the record only if they go on to score the model `on_shards`. Otherwise they do not wait for
+    rank 0, whose conversion of a large model may outlast the timeout of a collective.
+    """
+    job = trainer.job
     ctx = trainer.ctx
+    with watch_for_hangs(ctx, job.resources.step_timeout_s):
+        record = TrainingRecord.from_training(trainer, trainer.gather_peak_memory())
+        with catch_oom(None, activity=GATHERING):
+            # A probe holds training rows, and a site's folder may be in the federation's store.
+            if options.federated_round is None:
+                save_probe(trainer)
+            trained = _make_trained_model(trainer, recovery)
+        trainer.release_model()
+
+        # An engine may take the other ranks' GPUs, so rank 0 waits here until they have freed them.
+        with ctx.sync_errors():
+            if ctx.rank != 0:
+                trained.release(ctx.folder / job.artifact_kind)
+
+    run = TrainedRun(job, trainer.plan, trainer.prepared, ctx, replace(record, warnings=tuple(trainer.warnings)))
+    ctx.broadcast_from_rank0(partial(cache_final_losses, run))  # for the attempt that resumes if the save fails
+    if ctx.broadcast_from_rank0(ctx.is_stop_requested):
+        raise EvaluationStoppedError
+
+    save = partial(_save_model_and_record, run, trained, options)
+    with watch_ending(job, ctx):
+        if on_shards:
+            return ctx.broadcast_from_rank0(save)
+        return save() if ctx.rank == 0 else None
+
+
+def _save_model_and_record(run: TrainedRun, trained: TrainedModel, options: _TrainerOptions) -> TrainingRecord:
+    """Saves the model, and then the record by which a later attempt needs no trainer. On rank 0."""
+    ctx = run.ctx
     save_final_model(trained, ctx)
-    trainer.warnings += trained.warnings
-    finished = recover_final_losses(FinishedTrainer.from_trainer(trainer))
-    record = TrainingRecord.from_training(finished, trained, peaks)
+    record = recover_final_losses(run)
+    record = replace(record, saved_parameters=trained.num_parameters, warnings=(*record.warnings, *trained.warnings))
+    trained.release(ctx.folder / run.job.artifact_kind)
+    ctx.flush()  # the record must not reach a bucket before the weights, and other nodes load them from there
 
     # Callbacks are told of the run's end with the state of their checkpoint, so after a failure a trainer must resume.
-    has_callbacks = trainer.job.callbacks or options.callbacks
-    if options.federated_round is None and not has_callbacks:
+    has_callbacks = run.job.callbacks or options.callbacks
+    if not has_callbacks and options.federated_round is None:
         _save_record(record, ctx)
     return record
 
 
 def _save_record(record: TrainingRecord, ctx: RunContext) -> None:
-    ctx.flush()  # the record must not reach a bucket before the weights
     ctx.retry(f"saving the result of {ctx.folder}", partial(record.save, ctx.folder), hint=get_resume_hint(ctx))
 
 
@@ -662,33 +678,6 @@ def _make_trained_model(trainer: Trainer, recovery: Recovery | None) -> TrainedM
 
     finalizer = policy.method_callback.finalizer() if policy.method_callback else job.method.finalizer()
     return TrainedModel(job, trainer.plan, trainer.prepared, device, weights, finalizer)
-
-
-def _finish_together(
-    trainer: Trainer, trained: TrainedModel, peaks: Sequence[float], options: _TrainerOptions
-) -> TrainingRecord | None:
-    """Does the work after the last step that needs all ranks: saves a sharded model and evaluates it as far as its
-    shards can, then frees the optimizer and the shards. Returns the record if the model is saved. Collective."""
-    job = trainer.job
-    ctx = trainer.ctx
-    ctx.broadcast_from_rank0(partial(cache_final_losses, FinishedTrainer.from_trainer(trainer)))
-
-    record = None
-    if evaluates_on_shards(job, trainer.plan.loading):
-        if ctx.broadcast_from_rank0(ctx.is_stop_requested):
-            raise EvaluationStoppedError
-        # Saved first, so that no failure of the evaluation can lose the model.
-        record = ctx.broadcast_from_rank0(partial(_save_training, trainer, trained, peaks, options))
-        with explain_errors(job, ctx), catch_oom(None, activity=EVALUATING):
-            evaluate_on_shards(trainer)
-
-    trainer.release_model()
-    if job.evaluate.engine is not None:
-        # The engine may take the other ranks' GPUs, so rank 0 waits here until they have freed them.
-        with ctx.sync_errors():
-            if ctx.rank != 0:
-                trained.release(ctx.folder / job.artifact_kind)
-    return record
 
 
 def _to_yaml(job: TrainJob) -> str:

@@ -44,7 +44,6 @@ from lmray.train.saving.checkpoint import (
     set_rng_state,
 )
 from lmray.train.saving.checkpoint_writer import CheckpointSnapshot, CheckpointWriter, get_best_folder
-from lmray.train.saving.trained import must_reload_base
 from lmray.train.step.micro_batches import BatchSource, MicroBatchCollator
 from lmray.train.step.policy import MicroBatches, StepReport
 from lmray.train.step.prefetch import Prefetcher
@@ -575,9 +574,9 @@ class Trainer:
 
     def gather_weights(self) -> Path | None:
         """A folder from which rank 0 can load the final weights, or None if it can use the model in memory. It cannot
-        if the model is sharded, or must be freed so that the base model can be evaluated. Collective."""
+        if the model is sharded. Collective."""
         parallel = self.policy.parallel
-        if parallel.is_replicated and not must_reload_base(self.job):
+        if parallel.is_replicated:
             return None
         if self.best_folder is not None:
             return self.best_folder

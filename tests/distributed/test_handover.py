@@ -9,6 +9,7 @@ from lmray.train.program import train
 from lmray.train.saving.trained import TrainedModel
 from tests.support.ranks import run_ranks, train_ranks
 from tests.support.torchrun import torchrun_context
+from tests.unit.train.ending.test_handover import train_or_hand_over
 
 pytestmark = pytest.mark.slow
 
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.slow
 def train_and_hand_over(rank, job):
     storage = open_run_storage(job)
     with torchrun_context(storage.folder, run_storage=storage) as ctx:
-        return train(job, ctx, may_hand_over=True)
+        return train_or_hand_over(job, ctx, may_hand_over=True)
 
 
 def get_scores(result):

@@ -69,7 +69,7 @@ logger = get_logger(__name__)
 RAY_FOLDER = "ray-train"
 """Ray Train's own files, inside the run folder."""
 POLL_S = 0.2
-WorkerFunction = Callable[[], Result | LmrayError]
+WorkerFunction = Callable[[], Result | Handover | LmrayError]
 
 
 class _StoppedError(Exception):
@@ -173,11 +173,14 @@ def _end_on_fewer_workers(job: TrainJob, work: WorkerFunction, storage: RunStora
         with reserve(request, check=lambda: None, has_fitted=True):
             pass
         with report_waiting(request), _offer_workers(job, storage, shrinker, is_trained=True):
-            return _fit(job, work, storage, shrinker, failures, has_begun)
+            result = _fit(job, work, storage, shrinker, failures, has_begun)
     except KeyboardInterrupt:
         if storage.is_stop_requested():  # a second Ctrl-C
             raise
         return stopped
+
+    assert isinstance(result, Result)  # these workers may not hand over again
+    return result
 
 
 def _adopt_placement(placed: TrainJob, job: TrainJob) -> TrainJob:
@@ -287,7 +290,7 @@ def _worker(
     promote: Promote | None,
     may_hand_over: bool,
     handover: Handover | None,
-) -> Result | LmrayError:
+) -> Result | Handover | LmrayError:
     """Trains on one rank. The group is restarted after an error that a worker raises, so an error that would
     only recur is returned instead, and the driver raises it."""
     finish_imports()
@@ -313,9 +316,12 @@ def _worker(
                 marker.check(storage)
             marker.adopt_actor()
         context.open()
-        return train_program(
-            job, context, plan=plan, until=until, promote=promote, may_hand_over=may_hand_over, handover=handover
+        handovers: list[Handover] = []
+        on_handover = handovers.append if may_hand_over else None
+        result = train_program(
+            job, context, plan=plan, until=until, promote=promote, on_handover=on_handover, handover=handover
         )
+        return handovers[0] if handovers else result
     except BaseException as error:
         failure = error
         # OOM is raised to end the other workers, which wait for this one in a collective.
@@ -333,7 +339,7 @@ def _fit(
     shrinker: Shrinker | None = None,
     failures: FailureCounts | None = None,
     has_begun: Callable[[], bool] | None = None,
-) -> Result:
+) -> Result | Handover:
     """Runs the worker group to its end and returns its result. On Ctrl-C, asks the workers to save and exit, and waits
     for them if they have begun their work. By default, a new attempt in the run's log shows that."""
     shrinker = shrinker or Shrinker(storage)
@@ -376,7 +382,7 @@ def _wait(future: Future[ray.train.Result], *, when: Callable[[], bool] = lambda
         pass
 
 
-def _get_result(future: Future[ray.train.Result], job: TrainJob, folder: Path) -> Result:
+def _get_result(future: Future[ray.train.Result], job: TrainJob, folder: Path) -> Result | Handover:
     """The result that the workers returned. Raises the error that they returned or raised instead."""
     try:
         result = future.result().return_value
@@ -455,8 +461,6 @@ def _fit_with_restarts(
 def _classify_ending(outcome: ray.train.Result | Exception) -> Ending:
     """How an attempt has ended, given what its trainer returned or raised."""
     if not isinstance(outcome, Exception):
-        if isinstance(outcome.return_value, Handover):
-            return "finished"
         has_stopped = isinstance(outcome.return_value, Result) and outcome.return_value.status == "stopped"
         return "stopped" if has_stopped else "finished"
 

@@ -27,30 +27,30 @@ from lmray.models.default_models import (
 )
 from lmray.store.storage.files import sha256_json
 from lmray.train.ending.final_evaluation import check_stop
-from lmray.train.ending.finished import FinishedTrainer
+from lmray.train.ending.finished import TrainedRun
 from lmray.train.planning.seen_rows import find_seen_rows, list_parents
 
 MAX_STEM_CHARS = 52
 """A name of this length has room for a suffix."""
 
 
-def score_baselines(trainer: FinishedTrainer, evaluations: Mapping[str, TargetResult]) -> Baselines | None:
+def score_baselines(run: TrainedRun, evaluations: Mapping[str, TargetResult]) -> Baselines | None:
     """The entry `baselines` of the result's details. None for a run without a report, such as a sweep's trial, and for
     rows that have no answers. Raises only EvaluationStoppedError."""
-    if not trainer.ctx.has_report:
+    if not run.ctx.has_report:
         return None
     try:
-        return _compare_result(trainer, evaluations.get("tuned"))
+        return _compare_result(run, evaluations.get("tuned"))
     except Exception as error:
-        check_stop(trainer.ctx)  # a request to stop is no failure of the baselines
+        check_stop(run.ctx)  # a request to stop is no failure of the baselines
         return Baselines(scores={}, failed={"baselines": describe_failure("the baselines", error)}, notes=[])
 
 
-def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Baselines | None:
-    job = trainer.job
-    ctx = trainer.ctx
-    prepared = trainer.prepared
-    seen = trainer.plan.data.seen
+def _compare_result(run: TrainedRun, tuned: TargetResult | None) -> Baselines | None:
+    job = run.job
+    ctx = run.ctx
+    prepared = run.prepared
+    seen = run.plan.data.seen
     outcome = compare_with_baselines(
         prepared.examples.train,  # without the rows of `data.replay`
         sample_evenly(prepared.scored_examples, job.evaluate.max_examples),
@@ -60,14 +60,14 @@ def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Bas
         find_seen=partial(find_seen_rows, job, prepared) if seen is None or seen["seen"] else None,
     )
     if outcome is None:
-        return _explain_absence(trainer)
+        return _explain_absence(run)
 
     baselines = outcome.details
     if baselines["scores"] and (parents := list_parents(job, prepared)):
         baselines["notes"].append(f"The baselines have this run's rows only, not those of {', '.join(parents)}.")
     unbeaten = find_unbeaten(baselines, "tuned")
-    if unbeaten is not None and trainer.plan.steps and not is_perfect(baselines["scores"][unbeaten], "tuned"):
-        has_peaked = trainer.monitor.best_step is not None and trainer.monitor.best_step < trainer.state.step
+    if unbeaten is not None and run.plan.steps and not is_perfect(baselines["scores"][unbeaten], "tuned"):
+        has_peaked = run.monitor.best_step is not None and run.monitor.best_step < run.state.step
         embedder = choose_embedder(prepared.examples.train) if job.has_only_decisions else None
         baselines["next"] = choose_next_run(job, has_peaked=has_peaked, embedder=embedder)
         if embedder is not None and not job.method.pooling:
@@ -170,10 +170,10 @@ def _can_take_larger_model(job: TrainJob) -> bool:
     return not getattr(job.adapter, "init_from", None) and not (job.output and job.output.merge_base)
 
 
-def _explain_absence(trainer: FinishedTrainer) -> Baselines | None:
+def _explain_absence(run: TrainedRun) -> Baselines | None:
     """Says how to get baselines, if the validation rows have answers that no task of the job scores."""
-    job = trainer.job
-    prepared = trainer.prepared
+    job = run.job
+    prepared = run.prepared
     validation = sample_evenly(prepared.references, SAMPLE_SIZE)
     if not (job.method.is_generative or job.fits_head) or not validation:
         return None

@@ -1,4 +1,4 @@
-"""Saves the trained model after the last step, then evaluates it and its base model. Runs on rank 0 only."""
+"""Saves the trained model after the last step, and evaluates the saved and the base model. Runs on rank 0 only."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from lmray.scheduling.resources.hardware import is_out_of_memory, read_total_mem
 from lmray.store.metrics.names import QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
 from lmray.train import shared
 from lmray.train.ending.call import pose_job_question
-from lmray.train.ending.finished import FinishedTrainer
+from lmray.train.ending.finished import TrainedRun, TrainingRecord
 from lmray.train.ending.quantization import QuantizedResult
 from lmray.train.ending.result_validation import (
     as_saved,
@@ -68,15 +68,15 @@ from lmray.train.planning.pooling import HEAD_ROWS, sample_head_rows
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.untrained_tokens import teaches_answers
 from lmray.train.record import EXAMPLE_LOSSES, FROZEN
-from lmray.train.saving.trained import TrainedModel, must_reload_base
+from lmray.train.saving.trained import TrainedModel
 from lmray.train.validation.example_values import ExampleValues, set_quantized_values, write_example_values
 from lmray.train.validation.head import embed_and_fit_head
 
 MAX_WEIGHTS_FRACTION = 0.75
 """The share of a device's memory that weights may take in an evaluation that the plan has not counted."""
 
-METRIC = "eval.eos_probability"
-MIN_PROBABILITY = 0.3
+STOP_METRIC = "eval.eos_probability"
+MIN_STOP_PROBABILITY = 0.3
 """Well below 1, because a free answer might rightly go on where its reference ends."""
 logger = get_logger(__name__)
 
@@ -89,22 +89,24 @@ class _NotValidatedError(Exception):
     """The method's metrics cannot be computed for a QLoRA adapter on the unquantized base model."""
 
 
-def cache_final_losses(trainer: FinishedTrainer) -> None:
+def cache_final_losses(run: TrainedRun) -> None:
     """Keeps the last step's per-example losses, which a comparison needs for its confidence interval. Pruning and
     quantization change them."""
-    if trainer.final_losses and _shares_final_losses(trainer.job):
-        cache = open_result_cache(trainer, "tuned")
-        cache.values[LAST_LOSSES] = trainer.last_token_losses
-        cache.get_or_compute(LOSSES, lambda: trainer.final_losses)
+    record = run.record
+    if record.final_losses and _shares_final_losses(run.job):
+        cache = open_result_cache(run, "tuned")
+        cache.values[LAST_LOSSES] = list(record.last_token_losses)
+        cache.get_or_compute(LOSSES, lambda: record.final_losses)
 
 
-def recover_final_losses(trainer: FinishedTrainer) -> FinishedTrainer:
-    """`trainer` with the losses that an earlier attempt has cached. A trainer that resumes after the last step has not
-    validated, and the cache does not outlast the ending."""
-    if trainer.final_losses or not _shares_final_losses(trainer.job):
-        return trainer
-    cached = open_result_cache(trainer, "tuned").values
-    return replace(trainer, final_losses=cached.get(LOSSES), last_token_losses=cached.get(LAST_LOSSES, []))
+def recover_final_losses(run: TrainedRun) -> TrainingRecord:
+    """The record with the losses that an earlier attempt has cached. An attempt that resumes after the last step has
+    not validated, and the cache does not outlast the ending."""
+    record = run.record
+    if record.final_losses or not _shares_final_losses(run.job):
+        return record
+    cached = open_result_cache(run, "tuned").values
+    return replace(record, final_losses=cached.get(LOSSES), last_token_losses=cached.get(LAST_LOSSES, []))
 
 
 def _shares_final_losses(job: TrainJob) -> bool:
@@ -119,10 +121,10 @@ def save_final_model(trained: TrainedModel, ctx: RunContext) -> None:
         write_with_retries(ctx, partial(_save_model, trained, ctx), action="saving the result of")
 
 
-def quantize_final_model(trainer: FinishedTrainer, trained: TrainedModel) -> None:
+def quantize_final_model(run: TrainedRun, trained: TrainedModel) -> None:
     """Frees the saved model, and makes its quantized copy the one that is evaluated."""
-    job = trainer.job
-    ctx = trainer.ctx
+    job = run.job
+    ctx = run.ctx
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(activity, done, total)
@@ -130,66 +132,64 @@ def quantize_final_model(trainer: FinishedTrainer, trained: TrainedModel) -> Non
 
     trained.release(ctx.folder / job.artifact_kind)
     ctx.flush()
-    result = QuantizedResult(job, trainer.prepared, ctx, trainer.plan.dtype, progress)
+    result = QuantizedResult(job, run.prepared, ctx, run.plan.dtype, progress)
     with naming_saved_model(job, ctx):
-        write_with_retries(ctx, partial(result.write, trainer.state.step))
+        write_with_retries(ctx, partial(result.write, run.state.step))
         write_with_retries(ctx, result.update_call)
-    trainer.warnings += result.warnings
+    run.warnings += result.warnings
     trained.load_quantized = result.load
 
 
-def evaluate_as_served(
-    trainer: FinishedTrainer, trained: TrainedModel, saved: SavedModel
-) -> Mapping[str, TargetResult]:
+def evaluate_as_served(run: TrainedRun, trained: TrainedModel, saved: SavedModel) -> Mapping[str, TargetResult]:
     """Evaluates a model that was trained on quantized weights on the original weights, on which endpoints and exports
     run it. If that is not possible here, a QLoRA adapter is evaluated as it was trained, with a warning."""
-    reopen_unquantized(trainer, trained, saved)
-    if trained.load_quantized is None or not is_qlora(trainer.job):
-        return evaluate_final_model(trainer, trained)
+    reopen_unquantized(run, trained, saved)
+    if trained.load_quantized is None or not is_qlora(run.job):
+        return evaluate_final_model(run, trained)
 
     try:
-        return evaluate_final_model(trainer, trained)
+        return evaluate_final_model(run, trained)
     except (StepOutOfMemoryError, OutOfMemoryError, CapacityError):
-        reason = f"its evaluation ran out of memory on `{trainer.ctx.device}`"
+        reason = f"its evaluation ran out of memory on `{run.ctx.device}`"
     except _NotValidatedError as error:
         reason = str(error)
 
     # This is outside `except`, where the traceback would keep the unquantized model in memory.
     trained.load_quantized = None
     free_memory()
-    _warn_of_quantized_scores(trainer, reason)
-    return evaluate_final_model(trainer, trained)
+    _warn_of_quantized_scores(run, reason)
+    return evaluate_final_model(run, trained)
 
 
-def reopen_unquantized(trainer: FinishedTrainer, trained: TrainedModel, saved: SavedModel) -> None:
+def reopen_unquantized(run: TrainedRun, trained: TrainedModel, saved: SavedModel) -> None:
     """Frees the model that was trained on quantized weights, and makes `saved` the one that is evaluated. If that does
     not fit the device, warns instead."""
-    job = trainer.job
-    device = trainer.ctx.device
-    folder = trainer.ctx.folder / job.artifact_kind
-    if not _fits_unquantized(trainer):
+    job = run.job
+    device = run.ctx.device
+    folder = run.ctx.folder / job.artifact_kind
+    if not _fits_unquantized(run):
         if is_qlora(job):
-            _warn_of_quantized_scores(trainer, f"it does not fit `{device}`")
+            _warn_of_quantized_scores(run, f"it does not fit `{device}`")
         else:
             reason = f"the result is saved for unquantized weights, which do not fit `{device}`"
-            warn(trainer, f"{reason}; its artifact has the run's scores only as `{QUANTIZED_PREFIX}*`")
+            warn(run, f"{reason}; its artifact has the run's scores only as `{QUANTIZED_PREFIX}*`")
         return
 
     def load() -> torch.nn.Module:
         if is_qlora(job):  # training's own loader also knows a plug-in's adapter, and sets the attention for packing
-            return TrainedModel(as_saved(job), trainer.plan, trainer.prepared, device, folder).load()
-        return open_saved_model(saved).load(trainer.plan.dtype, device=device)
+            return TrainedModel(as_saved(job), run.plan, run.prepared, device, folder).load()
+        return open_saved_model(saved).load(run.plan.dtype, device=device)
 
     shared.release_model()
     trained.release(folder)
     trained.load_quantized = load
 
 
-def _fits_unquantized(trainer: FinishedTrainer) -> bool:
-    device = trainer.ctx.device
-    num_bytes = trainer.plan.model.parameters * getattr(torch, trainer.plan.dtype).itemsize
+def _fits_unquantized(run: TrainedRun) -> bool:
+    device = run.ctx.device
+    num_bytes = run.plan.model.parameters * getattr(torch, run.plan.dtype).itemsize
     if device != "cpu":
-        capacity = torch.cuda.get_device_properties(device).total_memory * trainer.job.resources.gpu_fraction
+        capacity = torch.cuda.get_device_properties(device).total_memory * run.job.resources.gpu_fraction
         return num_bytes <= MAX_WEIGHTS_FRACTION * capacity
 
     # A host that runs out of memory kills the process, so what other processes hold counts too.
@@ -197,38 +197,37 @@ def _fits_unquantized(trainer: FinishedTrainer) -> bool:
     return num_bytes <= MAX_WEIGHTS_FRACTION * min(read_total_memory(), available)
 
 
-def _warn_of_quantized_scores(trainer: FinishedTrainer, reason: str) -> None:
-    job = trainer.job
-    if trainer.prepared.eval_sequences or job.evaluate.tasks:
+def _warn_of_quantized_scores(run: TrainedRun, reason: str) -> None:
+    job = run.job
+    if run.prepared.eval_sequences or job.evaluate.tasks:
         found = f"the scores are of the base model in {job.model.quantization}, not of the unquantized one"
         hint = "`lmray evaluate --engine vllm --gpus N` scores the adapter as it is served"
-        warn(trainer, f"{found} that endpoints serve by default: {reason}; {hint}")
+        warn(run, f"{found} that endpoints serve by default: {reason}; {hint}")
 
 
-def evaluate_final_model(trainer: FinishedTrainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
+def evaluate_final_model(run: TrainedRun, trained: TrainedModel) -> Mapping[str, TargetResult]:
     """Evaluates the saved `tuned` model and, if the job asks, the `base` model."""
-    job = trainer.job
-    ctx = trainer.ctx
+    job = run.job
+    ctx = run.ctx
     own_metrics: dict[str, float] = {}
     values = None
     # With `output.quantize`, the per-token loss is among the tasks.
     has_own_metrics = job.method.has_own_metrics or not job.quantize
-    if must_validate_again(trained) and trainer.prepared.eval_sequences and has_own_metrics:
+    if must_validate_again(trained) and run.prepared.eval_sequences and has_own_metrics:
         with naming_saved_model(job, ctx):
-            own_metrics, values = _validate_result(trainer, trained)
+            own_metrics, values = _validate_result(run, trained)
         free_memory()
 
     results: dict[str, TargetResult] = {}
     with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
         if job.evaluate.tasks:
-            results = _judge(trainer, _evaluate_targets(trainer, trained))
+            results = _judge(run, _evaluate_targets(run, trained))
         elif job.fits_head:
-            _get_tuned_head(trainer, trained.load)
+            _get_tuned_head(run, trained.load)
 
     # The values of training are replaced only now, because `evaluate_as_served` needs them if a task does not fit.
     if values and not job.quantize:
-        step = trainer.monitor.best_step if trainer.best_folder else trainer.state.step
-        write_with_retries(ctx, partial(write_example_values, ctx.folder, step or 0, values))
+        write_with_retries(ctx, partial(write_example_values, ctx.folder, run.result_step, values))
     else:
         write_with_retries(ctx, partial(set_quantized_values, ctx.folder, values))
     if not job.evaluate.tasks:
@@ -240,25 +239,25 @@ def evaluate_final_model(trainer: FinishedTrainer, trained: TrainedModel) -> Map
         write_with_retries(ctx, partial(question.save, ctx.folder / job.result_folder))
     if job.quantize:  # it has the losses of the unquantized model, which a sweep would prefer to these scores
         (ctx.folder / EXAMPLE_LOSSES).unlink(missing_ok=True)
-    cache = open_result_cache(trainer, "tuned", is_unquantized=trained.has_left_quantized_base)
-    own_metrics |= report_stop_probability(trainer, cache)
+    cache = open_result_cache(run, "tuned", is_unquantized=trained.has_left_quantized_base)
+    own_metrics |= report_stop_probability(run, cache)
     results["tuned"] = replace(results["tuned"], metrics=own_metrics | results["tuned"].metrics)
     return results
 
 
-def _validate_result(trainer: FinishedTrainer, trained: TrainedModel) -> tuple[dict[str, float], ExampleValues]:
+def _validate_result(run: TrainedRun, trained: TrainedModel) -> tuple[dict[str, float], ExampleValues]:
     """The method's own metrics for the model as saved. If this rank alone cannot compute them, there are none, and a
     warning says why: they are not worth the result of a long run. For a QLoRA adapter, whose metrics of training can
     stand, _NotValidatedError is raised instead."""
-    job = trainer.job
-    was_held_whole = trainer.plan.loading == "whole" and not job.model.quantization
+    job = run.job
+    was_held_whole = run.plan.loading == "whole" and not job.model.quantization
     if job.quantize and job.evaluate.engine is not None and not was_held_whole:
         reason = "they need the whole model on one device, which `evaluate.engine` is set to avoid"
     else:
         try:
-            metrics, values = validate_model(trainer, trained.load)
+            metrics, values = validate_model(run, trained.load)
             if trained.has_left_quantized_base:
-                metrics |= validate_initial_model(trainer)
+                metrics |= validate_initial_model(run)
             return metrics, values
         except StepAbortedError:
             raise EvaluationStoppedError from None
@@ -267,12 +266,12 @@ def _validate_result(trainer: FinishedTrainer, trained: TrainedModel) -> tuple[d
         except (RuntimeError, MemoryError) as error:
             if not is_out_of_memory(error):
                 raise
-            reason = f"they need more memory than `{trainer.ctx.device}` has"
+            reason = f"they need more memory than `{run.ctx.device}` has"
 
     if is_qlora(job):
         raise _NotValidatedError(f"the metrics of `{job.method.name}` cannot be computed on it: {reason}")
     prefix = get_trained_prefix(job)
-    warn(trainer, f"the result lacks the metrics of `{job.method.name}`, and has only `{prefix}*`: {reason}")
+    warn(run, f"the result lacks the metrics of `{job.method.name}`, and has only `{prefix}*`: {reason}")
     return {}, {}
 
 
@@ -281,9 +280,9 @@ def get_trained_prefix(job: TrainJob) -> str:
     return UNQUANTIZED_PREFIX if job.quantize else QUANTIZED_PREFIX
 
 
-def warn(trainer: FinishedTrainer, warning: str) -> None:
-    trainer.ctx.retry.log(f"run `{trainer.job.name}`: warning: {warning}")
-    trainer.warnings.append(warning)
+def warn(run: TrainedRun, warning: str) -> None:
+    run.ctx.retry.log(f"run `{run.job.name}`: warning: {warning}")
+    run.warnings.append(warning)
 
 
 @contextmanager
@@ -300,51 +299,51 @@ def get_held_out(prepared: PreparedTraining) -> EvalData:
     return EvalData(prepared.scored_examples, prepared.reference_sequences, prepared.examples.train, prepared.pooler)
 
 
-def make_decision_target(trainer: FinishedTrainer, label: str, logprobs_fn: LogprobsFn | None = None) -> DecisionTarget:
+def make_decision_target(run: TrainedRun, label: str, logprobs_fn: LogprobsFn | None = None) -> DecisionTarget:
     """The validation rows fit the temperature of `tuned`. The `base` model keeps its own question, if it has one."""
     if label == "base":
-        return DecisionTarget(PosedQuestion.from_folder(trainer.prepared.model.folder), logprobs_fn=logprobs_fn)
-    return DecisionTarget(fits_temperature=trainer.job.data.question is not None, logprobs_fn=logprobs_fn)
+        return DecisionTarget(PosedQuestion.from_folder(run.prepared.model.folder), logprobs_fn=logprobs_fn)
+    return DecisionTarget(fits_temperature=run.job.data.question is not None, logprobs_fn=logprobs_fn)
 
 
-def read_base_decision(trainer: FinishedTrainer) -> DecisionTarget | None:
+def read_base_decision(run: TrainedRun) -> DecisionTarget | None:
     """The question and the head of the base embedder, if it decides already."""
-    folder = trainer.prepared.model.folder
+    folder = run.prepared.model.folder
     head = DecisionHead.from_folder(folder)
     question = PosedQuestion.from_folder(folder)
     return None if head is None or question is None else DecisionTarget(question, head=head)
 
 
-def get_base_head(trainer: FinishedTrainer, trained: TrainedModel, model: torch.nn.Module) -> DecisionHead:
+def get_base_head(run: TrainedRun, trained: TrainedModel, model: torch.nn.Module) -> DecisionHead:
     """The head of the frozen embedder `model` for the run's rows. It is fitted unless this or an earlier ending has."""
-    if head := DecisionHead.from_folder(trainer.ctx.folder / FROZEN):
+    if head := DecisionHead.from_folder(run.ctx.folder / FROZEN):
         return head
 
     def fit() -> list[object]:
-        head = _fit_head(trainer, "base", model)
+        head = _fit_head(run, "base", model)
         return [head.weight_CD.tolist(), head.bias_C.tolist(), head.max_length]
 
-    cache = open_result_cache(trainer, "base", is_unquantized=trained.has_left_quantized_base)
+    cache = open_result_cache(run, "base", is_unquantized=trained.has_left_quantized_base)
     weight, bias, max_length = cache.get_or_compute("head", fit)
     return DecisionHead(np.array(weight, np.float32), np.array(bias, np.float32), max_length)
 
 
-def _get_tuned_head(trainer: FinishedTrainer, load: Callable[[], torch.nn.Module]) -> DecisionHead:
+def _get_tuned_head(run: TrainedRun, load: Callable[[], torch.nn.Module]) -> DecisionHead:
     """The head of the saved embedder. It is fitted and saved, unless an earlier ending has done so."""
-    folder = trainer.ctx.folder / trainer.job.artifact_kind
+    folder = run.ctx.folder / run.job.artifact_kind
     if not (folder / HEAD_FILE).is_file():
-        write_with_retries(trainer.ctx, partial(_fit_head(trainer, "tuned", load()).save, folder))
+        write_with_retries(run.ctx, partial(_fit_head(run, "tuned", load()).save, folder))
     head = DecisionHead.from_folder(folder)
     assert head is not None
     return head
 
 
-def _fit_head(trainer: FinishedTrainer, label: str, model: torch.nn.Module) -> DecisionHead:
-    job = trainer.job.with_planned(trainer.plan.settings)
-    ctx = trainer.ctx
-    pooler = trainer.prepared.pooler
+def _fit_head(run: TrainedRun, label: str, model: torch.nn.Module) -> DecisionHead:
+    job = run.job.with_planned(run.plan.settings)
+    ctx = run.ctx
+    pooler = run.prepared.pooler
     assert pooler is not None
-    rows = sample_head_rows(trainer.prepared.examples.train, HEAD_ROWS)
+    rows = sample_head_rows(run.prepared.examples.train, HEAD_ROWS)
 
     def fit(batch_size: int) -> DecisionHead:
         return embed_and_fit_head(
@@ -362,19 +361,19 @@ def _fit_head(trainer: FinishedTrainer, label: str, model: torch.nn.Module) -> D
 
 
 def _prepare_head_decisions(
-    trainer: FinishedTrainer, trained: TrainedModel, label: str, model: torch.nn.Module
+    run: TrainedRun, trained: TrainedModel, label: str, model: torch.nn.Module
 ) -> tuple[EvalData, DecisionTarget]:
     """How the embedder `model` decides. A new head gets a temperature, so that the log losses of both models compare.
     A base model that has a head is scored as it is served: with its own prompt, head and temperature."""
-    prepared = trainer.prepared
+    prepared = run.prepared
     held_out = get_held_out(prepared)
-    if label == "base" and (stored := read_base_decision(trainer)):
+    if label == "base" and (stored := read_base_decision(run)):
         folder = prepared.model.folder
         pooler = Pooler(folder, TextEncoder(read_pooling_spec(folder, "embed"), prepared.tokenizer))
         return replace(held_out, pooler=pooler), stored
 
-    head = get_base_head(trainer, trained, model) if label == "base" else _get_tuned_head(trainer, lambda: model)
-    return held_out, DecisionTarget(pose_job_question(trainer.job, prepared), fits_temperature=True, head=head)
+    head = get_base_head(run, trained, model) if label == "base" else _get_tuned_head(run, lambda: model)
+    return held_out, DecisionTarget(pose_job_question(run.job, prepared), fits_temperature=True, head=head)
 
 
 def _save_model(trained: TrainedModel, ctx: RunContext) -> None:
@@ -401,13 +400,13 @@ def write_with_retries(ctx: RunContext, write: Callable[[], object], *, action: 
     ctx.retry(f"{action} {ctx.folder}", write, hint=f"once {ctx.folder} can be written, the same command resumes")
 
 
-def _evaluate_targets(trainer: FinishedTrainer, trained: TrainedModel) -> dict[str, TargetResult]:
+def _evaluate_targets(run: TrainedRun, trained: TrainedModel) -> dict[str, TargetResult]:
     """Tasks that need the whole model on this device come first. It is freed before `evaluate.engine` starts, and the
     other tasks find their losses in the result caches."""
-    job = trainer.job
-    plan = trainer.plan
-    prepared = trainer.prepared
-    ctx = trainer.ctx
+    job = run.job
+    plan = run.plan
+    prepared = run.prepared
+    ctx = run.ctx
     tasks = job.evaluate.tasks
     examples = prepared.scored_examples
     if any(task.generates or task.needs == "choices" for task in tasks):
@@ -418,40 +417,46 @@ def _evaluate_targets(trainer: FinishedTrainer, trained: TrainedModel) -> dict[s
     loading = "whole" if trained.has_left_quantized_base else plan.loading
     unsharded = list_unsharded_tasks(job, loading)
     if unsharded and job.evaluate.engine is None:
-        return _evaluate_loaded(trainer, trained, tasks)
-    loaded = _evaluate_loaded(trainer, trained, unsharded) if unsharded else {}
+        return _evaluate_loaded(run, trained, tasks)
+    loaded = _evaluate_loaded(run, trained, unsharded) if unsharded else {}
     trained.release(ctx.folder / job.artifact_kind)
     empty = load_empty_model(prepared.model.folder, dtype=plan.dtype, **_get_model_options(job))
     results = {}
     labels = ("base", "tuned") if job.evaluate.base else ("tuned",)
     for label in labels:
-        result = _evaluate(trainer, trained, label, empty, [task for task in tasks if task.needs != "model"])
+        result = _evaluate(run, trained, label, empty, [task for task in tasks if task.needs != "model"])
         results[label] = replace(result, metrics=loaded.get(label, result).metrics | result.metrics)
     return results
 
 
-def _evaluate_loaded(trainer: FinishedTrainer, trained: TrainedModel, tasks: Sequence[Task]) -> dict[str, TargetResult]:
+def _evaluate_loaded(run: TrainedRun, trained: TrainedModel, tasks: Sequence[Task]) -> dict[str, TargetResult]:
     """Evaluates `tasks` with the trained model, and if asked the base model, in this rank's memory. For the base model
     the adapter is disabled; if that does not restore it, it is reloaded once the trained model is freed."""
-    job = trainer.job
-    ctx = trainer.ctx
-    if must_reload_base(job):
-        tuned = _evaluate(trainer, trained, "tuned", trained.load(), tasks)
+    job = run.job
+    ctx = run.ctx
+    if _must_reload_base(job):
+        tuned = _evaluate(run, trained, "tuned", trained.load(), tasks)
         trained.release(ctx.folder / job.artifact_kind)
         base_job = as_saved(job) if trained.load_quantized else job
-        base_model = load_base_model(base_job, trainer.plan, trainer.prepared, ctx.device).to(ctx.device)
-        return {"base": _evaluate(trainer, trained, "base", base_model, tasks), "tuned": tuned}
+        base_model = load_base_model(base_job, run.plan, run.prepared, ctx.device).to(ctx.device)
+        return {"base": _evaluate(run, trained, "base", base_model, tasks), "tuned": tuned}
     model = trained.load()
-    results = {"base": _evaluate(trainer, trained, "base", model, tasks)} if job.evaluate.base else {}
-    return results | {"tuned": _evaluate(trainer, trained, "tuned", model, tasks)}
+    results = {"base": _evaluate(run, trained, "base", model, tasks)} if job.evaluate.base else {}
+    return results | {"tuned": _evaluate(run, trained, "tuned", model, tasks)}
 
 
-def _evaluate(
-    trainer: FinishedTrainer, trained: TrainedModel, label: str, model: Any, tasks: Sequence[Task]
-) -> TargetResult:
+def _must_reload_base(job: TrainJob) -> bool:
+    """Whether the base model is evaluated, and disabling the adapter does not restore it."""
+    is_base_lost = (
+        job.method.prunes or job.method.pooling is not None or job.adapter.changes_base or job.quantize is not None
+    )
+    return is_base_lost and job.evaluate.base
+
+
+def _evaluate(run: TrainedRun, trained: TrainedModel, label: str, model: Any, tasks: Sequence[Task]) -> TargetResult:
     """Losses are computed with the micro-batch size and the attention of training."""
-    job = trainer.job.with_planned(trainer.plan.settings)
-    ctx = trainer.ctx
+    job = run.job.with_planned(run.plan.settings)
+    ctx = run.ctx
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(f"{label}: {activity}", done, total)
@@ -459,33 +464,33 @@ def _evaluate(
 
     model.eval()
     if job.fits_head:
-        held_out, decisions = _prepare_head_decisions(trainer, trained, label, model)
+        held_out, decisions = _prepare_head_decisions(run, trained, label, model)
     else:
-        held_out = get_held_out(trainer.prepared)
-        decisions = make_decision_target(trainer, label)
+        held_out = get_held_out(run.prepared)
+        decisions = make_decision_target(run, label)
 
     with layer_abort_points(find_decoder_layers(model), throttle(lambda: check_stop(ctx))):
         return evaluate_model(
             model,
-            trainer.prepared.tokenizer,
+            run.prepared.tokenizer,
             held_out,
             job.evaluate.model_copy(update={"tasks": tuple(tasks)}),
             adapter="default" if (label, job.result_folder) == ("tuned", "adapter") else None,
             prefix="base" if label == "base" else "eval",
-            loss_batch_size=trainer.micro_batch,
+            loss_batch_size=run.micro_batch,
             device=ctx.device,
             threads=ctx.threads,
             progress=progress,
-            cache=open_result_cache(trainer, label, is_unquantized=trained.has_left_quantized_base),
-            engine=_bind_engine(generate_on_engine, trainer, trained, label),
+            cache=open_result_cache(run, label, is_unquantized=trained.has_left_quantized_base),
+            engine=_bind_engine(generate_on_engine, run, trained, label),
             episodes=EpisodeTarget(
                 job.data.max_length,
                 job.storage,
-                _bind_engine(run_workload_on_engine, trainer, trained, label),
+                _bind_engine(run_workload_on_engine, run, trained, label),
                 job.evaluate.engine and job.evaluate.engine.max_batch_size,
             ),
             decisions=decisions,
-            shares_prefixes=trainer.plan.prefix_sharing is not None,
+            shares_prefixes=run.plan.prefix_sharing is not None,
         )
 
 
@@ -494,14 +499,14 @@ def _get_model_options(job: TrainJob) -> dict[str, Any]:
 
 
 def _bind_engine(
-    run: Callable[..., Any], trainer: FinishedTrainer, trained: TrainedModel, label: str
+    function: Callable[..., Any], run: TrainedRun, trained: TrainedModel, label: str
 ) -> Callable[..., Any] | None:
-    """`run` for target `label` on `evaluate.engine`, from the files of the base model and of the result."""
-    job = trainer.job
-    ctx = trainer.ctx
+    """`function` for target `label` on `evaluate.engine`, from the files of the base model and of the result."""
+    job = run.job
+    ctx = run.ctx
     if (engine := job.evaluate.engine) is None:
         return None
-    folder = trainer.prepared.model.folder
+    folder = run.prepared.model.folder
     adapter = None
     options = _get_model_options(job)
     quantization = None if trained.has_left_quantized_base else job.model.quantization
@@ -510,20 +515,20 @@ def _bind_engine(
         options["rope_scaling"] = None  # it is in the config
     elif label == "tuned":
         adapter = ctx.folder / job.artifact_kind
-    options |= {"dtype": trainer.plan.dtype, "device": ctx.device, "quantization": quantization}
-    return partial(run, engine, partial(load_model_for_engine, engine, folder, **options), adapter)
+    options |= {"dtype": run.plan.dtype, "device": ctx.device, "quantization": quantization}
+    return partial(function, engine, partial(load_model_for_engine, engine, folder, **options), adapter)
 
 
-def _judge(trainer: FinishedTrainer, results: Mapping[str, TargetResult]) -> dict[str, TargetResult]:
+def _judge(run: TrainedRun, results: Mapping[str, TargetResult]) -> dict[str, TargetResult]:
     """Runs the task `judge`, if the job has it."""
-    job = trainer.job
-    ctx = trainer.ctx
+    job = run.job
+    ctx = run.ctx
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(activity, done, total)
         check_stop(ctx)
 
-    examples = trainer.prepared.scored_examples
+    examples = run.prepared.scored_examples
     with HEARTBEAT.suspend("waiting for the judge"):
         return judge_targets(
             results,
@@ -549,18 +554,18 @@ def check_stop(ctx: RunContext) -> None:
         raise EvaluationStoppedError
 
 
-def open_result_cache(trainer: FinishedTrainer, label: str, *, is_unquantized: bool = False) -> ResultCache:
+def open_result_cache(run: TrainedRun, label: str, *, is_unquantized: bool = False) -> ResultCache:
     """Cached evaluation results of target `label` from earlier attempts; those of `tuned` are keyed by step.
     `is_unquantized`: the results are not of the quantized base model of training, and so have a file of their own."""
-    path = result_cache_path(trainer.ctx.folder, f"{label}-unquantized" if is_unquantized else label)
-    weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
-    key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
-    key += [trainer.job.quantization_settings] if label == "tuned" and trainer.job.quantize else []
-    if trainer.prepared.reference_examples is not None:  # the outputs are then of fewer rows
+    path = result_cache_path(run.ctx.folder, f"{label}-unquantized" if is_unquantized else label)
+    weights = [run.state.step, run.monitor.best_step] if label == "tuned" else []
+    key = [run.plan.run_key, dump_for_run_key(run.job.evaluate), weights]
+    key += [run.job.quantization_settings] if label == "tuned" and run.job.quantize else []
+    if run.prepared.reference_examples is not None:  # the outputs are then of fewer rows
         key.append("references")
-    key += make_processor_key(trainer.prepared.tokenizer)
+    key += make_processor_key(run.prepared.tokenizer)
     hint = f"once {path} can be written, the same command resumes"
-    return ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))
+    return ResultCache(path, key, write=lambda write: run.ctx.retry(f"writing {path}", write, hint=hint))
 
 
 # How surely a tuned model ends its turn, from the forward passes of its validation loss.
@@ -569,27 +574,27 @@ def open_result_cache(trainer: FinishedTrainer, label: str, *, is_unquantized: b
 # 0.06.
 
 
-def report_stop_probability(trainer: FinishedTrainer, cache: ResultCache) -> dict[str, float]:
+def report_stop_probability(run: TrainedRun, cache: ResultCache) -> dict[str, float]:
     """The metric, with a warning if it is low. Empty unless `cache` has the tuned model's losses on chats."""
-    prepared = trainer.prepared
+    prepared = run.prepared
     last_losses = cache.values.get(LAST_LOSSES)
-    if not last_losses or not teaches_answers(trainer.job, prepared.examples):
+    if not last_losses or not teaches_answers(run.job, prepared.examples):
         return {}
     stop_token_ids = [prepared.tokenizer.eos_token_id, *read_stop_token_ids(prepared.model.folder)]
     probability = compute_stop_probability(prepared.reference_sequences, last_losses, stop_token_ids)
     if probability is None:
         return {}
 
-    if probability < MIN_PROBABILITY:
+    if probability < MIN_STOP_PROBABILITY:
         warning = (
             f"where a validation answer ends, the model ends its turn with a probability of {probability:.2f}, so "
             "sampled answers may run on: train longer"
         )
-        if trainer.job.model.chat_template != EOS_TEMPLATE:
+        if run.job.model.chat_template != EOS_TEMPLATE:
             warning += f", or on a base model set `model.chat_template={EOS_TEMPLATE}`"
-        logger.warning("run `%s`: %s", trainer.job.name, warning)
-        trainer.warnings.append(warning)
-    return {METRIC: probability}
+        logger.warning("run `%s`: %s", run.job.name, warning)
+        run.warnings.append(warning)
+    return {STOP_METRIC: probability}
 
 
 def compute_stop_probability(

@@ -1,13 +1,12 @@
-"""What is left of a trainer after its last step: all that the run's ending needs beside the saved model.
+"""A trained run: its saved model, and the record of its training. The ending needs nothing else of a trainer.
 
-`trained.json` keeps it in the run folder. That file is written once the model is saved, and so marks a run as trained.
+The record is `trained.json`. That file is written once the model is saved, and so marks a run as trained.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -27,60 +26,8 @@ from lmray.train.guards.loss_monitor import LossMonitor
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import RESULT, TRAINED
-from lmray.train.saving.checkpoint_writer import get_best_folder
 from lmray.train.saving.trained import TrainedModel
 from lmray.train.trainer import Trainer, get_metric_sign
-
-
-@dataclass
-class FinishedTrainer:
-    """A trainer without its model and its optimizer. Shared attributes mean what those of `Trainer` mean."""
-
-    job: TrainJob
-    plan: TrainPlan
-    prepared: PreparedTraining
-    ctx: RunContext
-    state: TrainerState
-    micro_batch: int
-    warnings: list[str]
-    final_losses: Sequence[tuple[float, int]] | None
-    last_token_losses: list[float]
-    released_worker_s: float = 0.0
-    """The summed time of the workers that have trained in this attempt and have no part in its ending."""
-
-    @classmethod
-    def from_trainer(cls, trainer: Trainer) -> FinishedTrainer:
-        return cls(
-            trainer.job,
-            trainer.plan,
-            trainer.prepared,
-            trainer.ctx,
-            state=trainer.state,
-            micro_batch=trainer.micro_batch,
-            warnings=list(trainer.warnings),
-            final_losses=trainer.final_losses,
-            last_token_losses=trainer.last_token_losses,
-        )
-
-    @cached_property
-    def monitor(self) -> LossMonitor:
-        return LossMonitor(**self.state.monitor)
-
-    @property
-    def metric_for_best(self) -> str:
-        return self.job.best_metric
-
-    @property
-    def metric_sign(self) -> float:
-        return get_metric_sign(self.metric_for_best)
-
-    @property
-    def best_folder(self) -> Path | None:
-        """Where the best step's weights were saved, if those and not the last step's are the result."""
-        best = self.monitor.best_step
-        if not self.job.train.load_best_model_at_end or best in (None, self.state.step):
-            return None
-        return get_best_folder(self.ctx.folder, best)
 
 
 @dataclass(frozen=True)
@@ -107,13 +54,14 @@ class TrainingRecord:
     """False if the result was registered without `call.json`. Adding that file would change its version."""
 
     @classmethod
-    def from_training(cls, trainer: FinishedTrainer, trained: TrainedModel, peaks: Sequence[float]) -> TrainingRecord:
+    def from_training(cls, trainer: Trainer, peaks: Sequence[float]) -> TrainingRecord:
+        """The record before the model is saved, and perhaps converted into one with fewer parameters."""
         return cls(
             state=trainer.state.to_json(),
             micro_batch=trainer.micro_batch,
             parameters=trainer.plan.model.parameters,
             trainable_parameters=trainer.plan.model.trainable_parameters,
-            saved_parameters=trained.num_parameters,
+            saved_parameters=trainer.plan.model.parameters,
             peak_memory_bytes=tuple(peaks),
             warnings=tuple(trainer.warnings),
             final_losses=trainer.final_losses,
@@ -124,34 +72,61 @@ class TrainingRecord:
         folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
         write_json(folder / TRAINED, with_format(asdict(self)))
 
-    def restore_trainer(
-        self, job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext
-    ) -> FinishedTrainer:
-        model = replace(plan.model, parameters=self.parameters, trainable_parameters=self.trainable_parameters)
-        return FinishedTrainer(
-            job,
-            replace(plan, model=model),
-            prepared,
-            ctx,
-            state=TrainerState.from_json(self.state),
-            micro_batch=min(self.micro_batch, job.with_planned(plan.settings).micro_batch_size),
-            warnings=list(self.warnings),
-            final_losses=self.final_losses,
-            last_token_losses=list(self.last_token_losses),
+
+class TrainedRun:
+    """What the ending of a run works on, in whichever process and attempt it has been trained."""
+
+    def __init__(
+        self,
+        job: TrainJob,
+        plan: TrainPlan,
+        prepared: PreparedTraining,
+        ctx: RunContext,
+        record: TrainingRecord,
+        *,
+        is_site: bool = False,
+    ):
+        """`is_site` marks the run of a federation's site, which must save nothing that tells of its rows."""
+        self.job = job
+        self.prepared = prepared
+        self.ctx = ctx
+        self.record = record
+        self.is_site = is_site
+        self.state = TrainerState.from_json(record.state)
+        self.monitor = LossMonitor(**self.state.monitor)
+        self.micro_batch = min(record.micro_batch, job.with_planned(plan.settings).micro_batch_size)
+        self.warnings = list(record.warnings)
+
+        model = replace(plan.model, parameters=record.parameters, trainable_parameters=record.trainable_parameters)
+        self.plan = replace(plan, model=model)
+        if job.method.slices:  # the plan is of the dense model, and the sliced one may be unable to share prefixes
+            self.plan = replace(self.plan, data=replace(plan.data, prefix_sharing=None))
+
+    @property
+    def result_step(self) -> int:
+        """The step whose weights are saved."""
+        if self.job.train.load_best_model_at_end and self.monitor.best_step is not None:
+            return self.monitor.best_step
+        return self.state.step
+
+    def open_model(self) -> TrainedModel:
+        """The model that the run has saved. It is loaded only when a task needs it."""
+        kind = self.job.artifact_kind
+        return TrainedModel(
+            self.job,
+            self.plan,
+            self.prepared,
+            self.ctx.device,
+            weights=self.ctx.folder / kind,
+            is_finalized=kind == "model",
+            _num_finalized=self.record.saved_parameters,
         )
 
-    def restore_model(self, trainer: FinishedTrainer) -> TrainedModel:
-        """The model that the run has saved. It is loaded only when a task needs it."""
-        job = trainer.job
-        return TrainedModel(
-            job,
-            trainer.plan,
-            trainer.prepared,
-            trainer.ctx.device,
-            weights=trainer.ctx.folder / job.artifact_kind,
-            is_finalized=job.artifact_kind == "model",
-            _num_finalized=self.saved_parameters,
-        )
+    def note_registration(self, name: str) -> None:
+        """Adds to the stored record that the result is registered under `name`."""
+        names = self.record.artifacts
+        if name not in names and (self.ctx.folder / TRAINED).is_file():
+            replace(self.record, artifacts=[*names, name]).save(self.ctx.folder)
 
 
 def is_trained(job: TrainJob, folder: Path) -> bool:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from statistics import median_high
@@ -54,8 +54,9 @@ from lmray.train.ending.final_evaluation import (
     get_trained_prefix,
     quantize_final_model,
 )
-from lmray.train.ending.finished import FinishedTrainer, describe_early_stop
+from lmray.train.ending.finished import TrainedRun, describe_early_stop
 from lmray.train.ending.frozen_embedder import is_frozen_as_good, keep_frozen_embedder
+from lmray.train.ending.handover import AttemptTimes
 from lmray.train.ending.result_validation import drops_quantization, is_qlora, must_validate_again
 from lmray.train.guards.interrupts import throttle
 from lmray.train.planning.facts import dump_facts
@@ -64,6 +65,7 @@ from lmray.train.planning.seen_rows import list_parents, list_trained
 from lmray.train.record import FROZEN, RESULT_DIGESTS
 from lmray.train.reporting.report import write_report
 from lmray.train.saving.trained import TrainedModel
+from lmray.train.trainer import get_metric_sign
 from lmray.train.validation.digests import hash_validation
 from lmray.train.validation.example_values import read_example_values
 from lmray.train.validation.method_scores import hash_method_score
@@ -81,96 +83,75 @@ class UnverifiedModelError(ArtifactError):
     """The files that the run has saved do not hold the model that it has trained."""
 
 
-@dataclass(frozen=True)
-class RegisteredNames:
-    """The names under which a run's endings have registered a result."""
-
-    earlier: Collection[str] = ()
-    add: Callable[[str], None] = lambda name: None
-    """Is told each name at once, so that an ending that fails afterwards counts too."""
-
-
-def evaluate_and_register(
-    trainer: FinishedTrainer,
-    trained: TrainedModel,
-    *,
-    peaks: Sequence[float],
-    started: float,
-    eval_started: float,
-    prepare_s: float,
-    is_site: bool = False,
-    registered: RegisteredNames | None = None,
-) -> Result:
+def evaluate_and_register(run: TrainedRun, clock: AttemptTimes) -> Result:
     """Verifies the saved model, quantizes it if the job asks for that, evaluates it, and saves the run's result.
 
     Raises UnverifiedModelError if the saved model is not the trained model.
     """
-    registered = registered or RegisteredNames()
-    job = trainer.job
-    ctx = trainer.ctx
-    if not is_site:  # a fingerprint would confirm a guess of a site's row
-        _save_fingerprints(trainer)
-    details = _collect_details(trainer, {}, peaks, job.result_folder)
+    job = run.job
+    ctx = run.ctx
+    trained = run.open_model()
+    if not run.is_site:  # a fingerprint would confirm a guess of a site's row
+        _save_fingerprints(run)
+    details = _collect_details(run, {}, job.result_folder)
     kept = _make_kept_candidate(job, ctx.folder, details)
     try:
-        verifications: dict[str, Verification] = {job.artifact_kind: _verify(trainer, kept)}
+        verifications: dict[str, Verification] = {job.artifact_kind: _verify(run, kept)}
     except ArtifactError as error:
         raise UnverifiedModelError(error.where, error.found, allowed=error.allowed, hint=error.hint) from None
     if job.quantize:
         try:
-            quantize_final_model(trainer, trained)
-            verifications[job.result_folder] = _verify(trainer, Candidate.from_details(details))
+            quantize_final_model(run, trained)
+            verifications[job.result_folder] = _verify(run, Candidate.from_details(details))
         except ArtifactError as error:
             if _registers(job):  # what was trained is registered all the same
-                unquantized = _register(job, kept, verifications[job.artifact_kind], registered, is_result=False)
+                unquantized = _register(run, kept, verifications[job.artifact_kind], is_result=False)
                 error.hint = f"{error.hint}; what was trained is registered as `{unquantized.ref}`"
             raise
 
     # A site's own adapter is never served, and the site may have quantized to stay within its memory limit.
-    if (is_qlora(job) and not is_site) or (drops_quantization(job) and not job.quantize):
+    if (is_qlora(job) and not run.is_site) or (drops_quantization(job) and not job.quantize):
         saved = kept.describe(storage=job.storage, trust_remote_code=job.model.trust_remote_code)
-        evaluations = evaluate_as_served(trainer, trained, saved)
+        evaluations = evaluate_as_served(run, trained, saved)
     else:
-        evaluations = evaluate_final_model(trainer, trained)
+        evaluations = evaluate_final_model(run, trained)
     result_folder = job.result_folder
-    if is_frozen_as_good(trainer, trained, evaluations):
-        evaluations = keep_frozen_embedder(trainer, trained, evaluations)
+    if is_frozen_as_good(run, trained, evaluations):
+        evaluations = keep_frozen_embedder(run, trained, evaluations)
         result_folder = FROZEN
-        frozen = Candidate.from_details(_collect_details(trainer, {}, peaks, FROZEN))
-        verifications[FROZEN] = _verify(trainer, frozen)
-    baselines = score_baselines(trainer, evaluations)
+        frozen = Candidate.from_details(_collect_details(run, {}, FROZEN))
+        verifications[FROZEN] = _verify(run, frozen)
+    baselines = score_baselines(run, evaluations)
 
     verify_s = sum(verification.seconds for verification in verifications.values())
     events = EventLog(ctx.folder / "events.jsonl").read()
     held_out_s = sum(event.get("eval.seconds", 0.0) for event in events)
     times = {
-        "run.prepare_seconds": prepare_s,
-        "run.train_seconds": trainer.state.seconds,
-        "run.evaluate_seconds": held_out_s + time.time() - eval_started - verify_s,
+        "run.prepare_seconds": clock.prepare_s,
+        "run.train_seconds": run.state.seconds,
+        "run.evaluate_seconds": held_out_s + time.time() - clock.trained - verify_s,
     }
     if _registers(job):
         times["run.verify_seconds"] = verify_s
 
     save = partial(
         _save_result,
-        trainer,
+        run,
         trained,
         result_folder=result_folder,
         evaluations=evaluations,
         baselines=baselines,
         verifications=verifications,
-        peaks=peaks,
         times=times,
-        started=started,
-        registered=registered,
+        clock=clock,
     )
     return ctx.retry(f"saving the result of {ctx.folder}", save, hint=get_resume_hint(ctx))
 
 
-def _save_fingerprints(trainer: FinishedTrainer) -> None:
+def _save_fingerprints(run: TrainedRun) -> None:
     """Writes the fingerprints of the trained rows into the run's folder, from which every registration takes them."""
-    ctx = trainer.ctx
-    content = encode_fingerprints(list_trained(trainer.prepared))
+    ctx = run.ctx
+    content = encode_fingerprints(list_trained(run.prepared))
 
     def write() -> None:
         ctx.folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
@@ -183,10 +164,10 @@ def _registers(job: TrainJob) -> bool:
     return job.output is not None and job.output.registry
 
 
-def _verify(trainer: FinishedTrainer, candidate: Candidate) -> Verification:
+def _verify(run: TrainedRun, candidate: Candidate) -> Verification:
     """A run that registers nothing, such as a trial, leaves this to whoever registers its result."""
-    job = trainer.job
-    ctx = trainer.ctx
+    job = run.job
+    ctx = run.ctx
     if not _registers(job):
         return NOT_COMPARED
     check = throttle(partial(check_stop, ctx))
@@ -237,13 +218,13 @@ def _summarize_events(events: Sequence[Mapping[str, Any]]) -> dict[str, float]:
     return metrics
 
 
-def _train_metrics(trainer: FinishedTrainer) -> dict[str, float]:
+def _train_metrics(run: TrainedRun) -> dict[str, float]:
     """Summary metrics of the training. They come from the event log, which includes earlier attempts."""
-    events = EventLog(trainer.ctx.folder / "events.jsonl").read()
-    metrics: dict[str, float] = {"train.steps": trainer.state.step, **_summarize_events(events)}
+    events = EventLog(run.ctx.folder / "events.jsonl").read()
+    metrics: dict[str, float] = {"train.steps": run.state.step, **_summarize_events(events)}
 
-    monitor = trainer.monitor
-    result_step = monitor.best_step if trainer.best_folder else trainer.state.step
+    monitor = run.monitor
+    result_step = run.result_step
     for event in events:
         if "train.averaged_steps" in event and event["step"] == result_step:
             metrics["train.averaged_steps"] = event["train.averaged_steps"]
@@ -252,57 +233,56 @@ def _train_metrics(trainer: FinishedTrainer) -> dict[str, float]:
 
     if monitor.best_step is not None and monitor.best_loss is not None:
         metrics["train.best_step"] = monitor.best_step
-        if trainer.job.train.load_best_model_at_end:
+        if run.job.train.load_best_model_at_end:
             # The monitor holds the metric times its sign, so that lower is better.
-            metrics[trainer.metric_for_best] = trainer.metric_sign * monitor.best_loss
+            best_metric = run.job.best_metric
+            metrics[best_metric] = get_metric_sign(best_metric) * monitor.best_loss
 
     # The validations scored a sample. The result has the task's scores from the final evaluation only.
-    task = trainer.job.validation_task
+    task = run.job.validation_task
     if task is not None:
-        metrics = {name: value for name, value in metrics.items() if find_task(trainer.job, name) is not task}
+        metrics = {name: value for name, value in metrics.items() if find_task(run.job, name) is not task}
     return metrics
 
 
 def _save_result(
-    trainer: FinishedTrainer,
+    run: TrainedRun,
     trained: TrainedModel,
     *,
     result_folder: str,
     evaluations: Mapping[str, TargetResult],
     baselines: Baselines | None,
     verifications: Mapping[str, Verification],
-    peaks: Sequence[float],
     times: dict[str, float],
-    started: float,
-    registered: RegisteredNames,
+    clock: AttemptTimes,
 ) -> Result:
     """Registers the saved model, and writes the report and, last, `result.json`. Idempotent."""
-    job = trainer.job
-    folder = trainer.ctx.folder
+    job = run.job
+    folder = run.ctx.folder
     folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
     for label, evaluation in evaluations.items():
         if evaluation.completions:
             save_completions(evaluation.completions, completions_path(folder, label))
 
-    metrics = _collect_model_metrics(trainer, trained, evaluations)
+    metrics = _collect_model_metrics(run, trained, evaluations)
     if result_folder == FROZEN:  # the validations of training have measured the tuned embedder
         metrics.pop("eval.loss", None)
-    metrics["train.peak_memory_bytes"] = max(peaks)
+    metrics["train.peak_memory_bytes"] = max(run.record.peak_memory_bytes)
     metrics |= {name: round(seconds, 3) for name, seconds in times.items()}
-    metrics["run.seconds"] = round(time.time() - started, 3)
+    metrics["run.seconds"] = round(time.time() - clock.started, 3)
     if job.resources.price_per_worker_hour is not None:
-        cost = compute_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size)
-        cost += compute_cost(job.resources, trainer.released_worker_s, workers=1)
+        cost = compute_cost(job.resources, metrics["run.seconds"], workers=run.ctx.world_size)
+        cost += compute_cost(job.resources, clock.released_worker_s, workers=1)
         metrics["run.cost"] = round(cost, 6)
 
-    error_sheets = save_validation_errors(trainer, evaluations, metrics)  # it may add a warning to the details
-    details = _collect_details(trainer, evaluations, peaks, result_folder)
+    error_sheets = save_validation_errors(run, evaluations, metrics)  # it may add a warning to the details
+    details = _collect_details(run, evaluations, result_folder)
     if error_sheets:
         details[ERROR_SHEETS] = error_sheets
-    if trainer.ctx.has_report:
-        details |= save_training_groups(trainer, evaluations, metrics)
+    if run.ctx.has_report:
+        details |= save_training_groups(run, evaluations, metrics)
         _add_validation_intervals(details, folder, metrics)
-    details["origin"]["score_digests"] = _hash_scores(trainer, metrics, evaluations)
+    details["origin"]["score_digests"] = _hash_scores(run, metrics, evaluations)
     if baselines is not None:
         details["baselines"] = baselines
     if drops_quantization(job) and trained.load_quantized is None:
@@ -316,16 +296,16 @@ def _save_result(
         candidate = Candidate.from_details(details)
         if job.quantize:  # what was trained becomes an artifact too, and the parent of the quantized model
             kept = _make_kept_candidate(job, folder, details)
-            parent = _register(job, kept, verifications[job.artifact_kind], registered, is_result=False)
+            parent = _register(run, kept, verifications[job.artifact_kind], is_result=False)
             candidate = replace(candidate, parents=(parent.ref,))
-        artifact = _register(job, candidate, verifications[result_folder], registered, metrics=metrics)
+        artifact = _register(run, candidate, verifications[result_folder], metrics=metrics)
         ref = artifact.ref
         metrics["model.bytes"] = artifact.num_bytes
-    elif trainer.ctx.uploads_checkpoints:
+    elif run.ctx.uploads_checkpoints:
         write_json(folder / RESULT_DIGESTS, with_format({"files": folder_digests(folder / result_folder)}))
 
-    result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
-    if trainer.ctx.has_report:
+    result = Result("succeeded", str(folder), ref, metrics, time.time() - clock.started, details)
+    if run.ctx.has_report:
         write_report(folder, result)
     write_result(folder, result.to_json())  # marks the run as finished
     clear_result_cache(folder)  # only now: an attempt that resumes before this point reuses the cached evaluations
@@ -333,33 +313,33 @@ def _save_result(
 
 
 def _collect_model_metrics(
-    trainer: FinishedTrainer, trained: TrainedModel, evaluations: Mapping[str, TargetResult]
+    run: TrainedRun, trained: TrainedModel, evaluations: Mapping[str, TargetResult]
 ) -> dict[str, float]:
     """The model's parameter counts, and the metrics of its training and of its final evaluation."""
     metrics: dict[str, float] = {
         "model.parameters": trained.num_parameters,
-        "model.trainable_parameters": trainer.plan.model.trainable_parameters if trainer.plan.steps else 0,
-        **_train_metrics(trainer),
+        "model.trainable_parameters": run.plan.model.trainable_parameters if run.plan.steps else 0,
+        **_train_metrics(run),
     }
 
     if must_validate_again(trained):
-        metrics = rename_scores(metrics, get_trained_prefix(trainer.job))
+        metrics = rename_scores(metrics, get_trained_prefix(run.job))
 
     for evaluation in evaluations.values():
         metrics.update(evaluation.metrics)
 
-    seen = trainer.plan.data.seen
+    seen = run.plan.data.seen
     if seen is not None and seen["seen"]:
         metrics[SEEN_ROWS] = seen["seen"]
     return metrics
 
 
 def _hash_scores(
-    trainer: FinishedTrainer, metrics: Mapping[str, float], evaluations: Mapping[str, TargetResult]
+    run: TrainedRun, metrics: Mapping[str, float], evaluations: Mapping[str, TargetResult]
 ) -> dict[str, str]:
     """The digest of each score among `metrics`. Those that an evaluation job measures too get the same digest there."""
-    job = trainer.job
-    prepared = trainer.prepared
+    job = run.job
+    prepared = run.prepared
     held_out = get_held_out(prepared)
     own = set(list_validation_metrics(job.method))  # the evaluation of a reopened model has them too
     if job.method.rollout_config is not None:
@@ -381,25 +361,23 @@ def _hash_scores(
     validation = hash_validation(prepared).tokens if prepared.eval_sequences else None
     for name in [name for name in metrics if is_score(name) and name not in digests]:
         digest = hash_method_score(
-            job, name, model=prepared.model.digest, data=trainer.plan.data.digest, validation=validation
+            job, name, model=prepared.model.digest, data=run.plan.data.digest, validation=validation
         )
         digests[name] = digest or hash_loss(held_out)
     return digests
 
 
-def _collect_details(
-    trainer: FinishedTrainer, evaluations: Mapping[str, TargetResult], peaks: Sequence[float], result_folder: str
-) -> dict[str, Any]:
+def _collect_details(run: TrainedRun, evaluations: Mapping[str, TargetResult], result_folder: str) -> dict[str, Any]:
     """The `details` of the run's result: where the model is, what it was made from, and how the run went."""
-    job = trainer.job
+    job = run.job
     kind = "model" if job.quantize else job.artifact_kind
     details: dict[str, Any] = {
-        kind: str(trainer.ctx.folder / result_folder),
+        kind: str(run.ctx.folder / result_folder),
         "kind": kind,
-        "base": {name: value for name, value in dump_facts(trainer.plan.model).items() if name in BASE_MODEL_FIELDS},
-        "parents": list_parents(job, trainer.prepared),
-        "run_key": trainer.plan.run_key,
-        "micro_batch": trainer.micro_batch,
+        "base": {name: value for name, value in dump_facts(run.plan.model).items() if name in BASE_MODEL_FIELDS},
+        "parents": list_parents(job, run.prepared),
+        "run_key": run.plan.run_key,
+        "micro_batch": run.micro_batch,
     }
     if job.quantize:
         details["quantize"] = job.quantization_settings
@@ -407,34 +385,34 @@ def _collect_details(
         details["is_frozen"] = True
     if job.method.prunes:
         details["is_pruned"] = True
-    if early_stop := describe_early_stop(job, trainer.state, trainer.plan.steps):
+    if early_stop := describe_early_stop(job, run.state, run.plan.steps):
         details["early_stop"] = early_stop
-    if trainer.warnings:
-        details["warnings"] = redact_urls(list(dict.fromkeys(trainer.warnings)))
+    if run.warnings:
+        details["warnings"] = redact_urls(list(dict.fromkeys(run.warnings)))
 
     origin = {
-        "datasets": trainer.prepared.examples.findings.get("commits"),
+        "datasets": run.prepared.examples.findings.get("commits"),
         "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
         "split": job.data.eval and job.data.eval.split,
         "split_seed": job.data.eval and job.data.eval.seed,
         "stratify": job.data.eval is not None and job.data.eval.stratify,
         "by": job.data.eval and job.data.eval.by,
         "by_content": job.data.eval is not None and job.data.eval.by_content,
-        "skips_marked_rows": not trainer.prepared.examples.findings.get("marked"),
+        "skips_marked_rows": not run.prepared.examples.findings.get("marked"),
         # A detected format has no mapping, and whoever prompts the model must know these two facts about it.
-        "plain_text": not trainer.prepared.examples.has_chats,
-        "has_system_messages": SYSTEM in trainer.prepared.examples.features,
+        "plain_text": not run.prepared.examples.has_chats,
+        "has_system_messages": SYSTEM in run.prepared.examples.features,
     }
     if job.artifact_kind == "adapter" and not drops_quantization(job):
         origin["quantization"] = job.model.quantization
     details["origin"] = {name: value for name, value in origin.items() if value}
-    details["peak_memory_bytes_by_worker"] = list(peaks)
+    details["peak_memory_bytes_by_worker"] = list(run.record.peak_memory_bytes)
 
     scores = {label: evaluation.task_scores for label, evaluation in evaluations.items()}
-    if trainer.ctx.has_report:
+    if run.ctx.has_report:
         details |= summarize_uncertainty(scores)
-        if trainer.plan.warnings:
-            details["plan_warnings"] = redact_urls(list(trainer.plan.warnings))
+        if run.plan.warnings:
+            details["plan_warnings"] = redact_urls(list(run.plan.warnings))
     else:  # nobody reads the summary of a trial or a site, so neither pays for a bootstrap of its own scores
         details["deltas"] = deltas_json(scores)
     return details
@@ -464,22 +442,22 @@ def _make_kept_candidate(job: TrainJob, folder: Path, details: Mapping[str, Any]
 
 
 def _register(
-    job: TrainJob,
+    run: TrainedRun,
     candidate: Candidate,
     verification: Verification,
-    registered: RegisteredNames,
     *,
     metrics: Mapping[str, float] | None = None,
     is_result: bool = True,
 ) -> Artifact:
+    job = run.job
     assert job.output is not None
     name = job.output.artifact if is_result else name_unquantized(job.output.artifact)
     candidate = replace(candidate, base=job.output.extend_base(candidate.base))
     store = open_store(job.storage)
-    is_repeated = job.output.artifact in registered.earlier
+    is_repeated = job.output.artifact in run.record.artifacts
     version = register_model(Artifacts(store), name, candidate, verification, metrics=metrics, is_repeated=is_repeated)
 
-    registered.add(job.output.artifact)
+    run.note_registration(job.output.artifact)  # at once, so that an ending that fails afterwards counts too
 
     # A version's record never changes. The scores of a later ending, or of a run with the same files, join its history.
     if metrics is not None and not candidate.has_quantized_scores:
@@ -495,7 +473,7 @@ def _register(
 
 
 def save_training_groups(
-    trainer: FinishedTrainer, evaluations: Mapping[str, TargetResult], metrics: Mapping[str, float]
+    run: TrainedRun, evaluations: Mapping[str, TargetResult], metrics: Mapping[str, float]
 ) -> dict[str, object]:
     """`save_group_scores` for the final `evaluations` of a run, whose result has `metrics`."""
     targets: dict[str, TaskScores] = {}
@@ -504,18 +482,18 @@ def save_training_groups(
 
     tuned: TaskScores = evaluations["tuned"].task_scores if "tuned" in evaluations else ()
     if not any(task.needs == "loss" for task, _ in tuned):
-        tuned = [*tuned, *_read_validation_loss(trainer, metrics)]
+        tuned = [*tuned, *_read_validation_loss(run, metrics)]
     targets["tuned"] = tuned
-    return save_group_scores(trainer.ctx.folder, trainer.job, get_held_out(trainer.prepared), targets)
+    return save_group_scores(run.ctx.folder, run.job, get_held_out(run.prepared), targets)
 
 
-def _read_validation_loss(trainer: FinishedTrainer, metrics: Mapping[str, float]) -> TaskScores:
+def _read_validation_loss(run: TrainedRun, metrics: Mapping[str, float]) -> TaskScores:
     """The rows' losses that the validation has measured, as the task `loss` would give them. Empty if they are not the
     per-token loss of the result."""
-    job = trainer.job
+    job = run.job
     if "eval.loss" not in metrics or not job.has_token_loss or job.method.pooling:
         return []
-    values_N2 = read_example_values(trainer.ctx.folder, "eval.loss")
+    values_N2 = read_example_values(run.ctx.folder, "eval.loss")
     if values_N2 is None:
         return []
 
@@ -529,40 +507,38 @@ def _read_validation_loss(trainer: FinishedTrainer, metrics: Mapping[str, float]
 
 
 def save_validation_errors(
-    trainer: FinishedTrainer, evaluations: Mapping[str, TargetResult], metrics: Mapping[str, float]
+    run: TrainedRun, evaluations: Mapping[str, TargetResult], metrics: Mapping[str, float]
 ) -> dict[str, str]:
     """Writes the table of the tuned model, and returns the name of its CSV file by label. A failure becomes a warning.
 
     A sweep's trial has no report and so no table. Neither has a federation's site, whose rows stay where they are.
     """
-    job = trainer.job
-    if not trainer.ctx.has_report:
+    job = run.job
+    if not run.ctx.has_report:
         return {}
     if job.method.pooling and not job.fits_head:  # its scores depend on the other rows
         return {}
-    rank = partial(_rank_validation_rows, trainer, evaluations.get("tuned", TargetResult({}, ())), metrics)
-    return save_errors(rank, trainer.ctx.folder, "tuned", trainer.warnings)
+    rank = partial(_rank_validation_rows, run, evaluations.get("tuned", TargetResult({}, ())), metrics)
+    return save_errors(rank, run.ctx.folder, "tuned", run.warnings)
 
 
-def _rank_validation_rows(
-    trainer: FinishedTrainer, result: TargetResult, metrics: Mapping[str, float]
-) -> ErrorTable | None:
-    job = trainer.job
-    prepared = trainer.prepared
+def _rank_validation_rows(run: TrainedRun, result: TargetResult, metrics: Mapping[str, float]) -> ErrorTable | None:
+    job = run.job
+    prepared = run.prepared
     values = {}
     # The tasks may have scored a selection of the rows, and an embedder's loss depends on the other rows.
     if prepared.scored_examples is prepared.examples.eval and not job.method.pooling:
-        values = _read_validation_values(trainer, metrics)
+        values = _read_validation_values(run, metrics)
 
     headline = choose_headline_metric(metrics, job.train.metric_for_best_model)
     preferred = headline and headline.removeprefix("eval.")
     return rank_rows(result, get_held_out(prepared), job.evaluate, values=values, preferred=preferred)
 
 
-def _read_validation_values(trainer: FinishedTrainer, metrics: Mapping[str, float]) -> RowValues:
+def _read_validation_values(run: TrainedRun, metrics: Mapping[str, float]) -> RowValues:
     """The scores that the method's validation has given to each row."""
-    job = trainer.job
-    prepared = trainer.prepared
+    job = run.job
+    prepared = run.prepared
     examples = prepared.examples.eval
     if job.method.rollout_config is not None:
         indices_by_name = dict.fromkeys(REWARD_METRICS, sample_evenly(range(len(examples)), job.evaluate.max_examples))
@@ -573,7 +549,7 @@ def _read_validation_values(trainer: FinishedTrainer, metrics: Mapping[str, floa
 
     values = {}
     for name, indices in indices_by_name.items():
-        sums_N2 = read_example_values(trainer.ctx.folder, f"eval.{name}")
+        sums_N2 = read_example_values(run.ctx.folder, f"eval.{name}")
         if sums_N2 is None or len(sums_N2) != len(indices) or f"eval.{name}" not in metrics:
             continue
 

@@ -29,7 +29,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.events import read_events
 from lmray.store.metrics.names import rename_scores
 from lmray.store.storage.store import open_store
-from lmray.train.ending.finished import FinishedTrainer
+from lmray.train.ending.finished import TrainedRun
 from lmray.train.guards.interrupts import StepAbortedError, throttle
 from lmray.train.initial_adapter import find_initial_adapter
 from lmray.train.model import free_memory, load_base_model
@@ -66,20 +66,20 @@ class _ReferenceOutputs:
 class _FrozenPolicy(Policy):
     """A policy without an adapter, which therefore cannot act as its own reference model."""
 
-    def __init__(self, model: torch.nn.Module, trainer: FinishedTrainer, reference: _ReferenceOutputs):
-        device = trainer.ctx.device
+    def __init__(self, model: torch.nn.Module, run: TrainedRun, reference: _ReferenceOutputs):
+        device = run.ctx.device
         teacher = None
-        if trainer.prepared.teacher is not None:
-            teacher = Teacher.load(trainer.prepared.teacher, dtype=trainer.plan.dtype, device=device)
+        if run.prepared.teacher is not None:
+            teacher = Teacher.load(run.prepared.teacher, dtype=run.plan.dtype, device=device)
 
         # A parallel model must have an optimizer. This one has no state, and takes no step.
         parallel = Single().parallelize(model.eval(), lambda whole: torch.optim.SGD(whole.parameters()), device)
         super().__init__(
             parallel,
-            trainer.job.method.objective(),
+            run.job.method.objective(),
             max_grad_norm=0.0,
             teacher=teacher,
-            pooler=trainer.prepared.pooler,
+            pooler=run.prepared.pooler,
             device=device,
         )
         self._reference = reference
@@ -125,15 +125,13 @@ def as_saved(job: TrainJob) -> TrainJob:
     return job.model_copy(update={"model": job.model.model_copy(update={"quantization": None})})
 
 
-def validate_model(
-    trainer: FinishedTrainer, load: Callable[[], torch.nn.Module]
-) -> tuple[dict[str, float], ExampleValues]:
+def validate_model(run: TrainedRun, load: Callable[[], torch.nn.Module]) -> tuple[dict[str, float], ExampleValues]:
     """The method's metrics for the model that `load` returns, and the values of single rows behind them. Raises
     ConfigError if they cannot be computed in this process, and StepAbortedError if the run is asked to stop."""
-    job = trainer.job
-    prepared = trainer.prepared
-    ctx = _make_single_rank_context(trainer.ctx)
-    baseline = _read_baseline(trainer)
+    job = run.job
+    prepared = run.prepared
+    ctx = _make_single_rank_context(run.ctx)
+    baseline = _read_baseline(run)
     reference = _ReferenceOutputs(is_recording=job.method.needs_reference and job.method.rollout_config is None)
 
     def check_stop() -> None:
@@ -141,43 +139,43 @@ def validate_model(
             raise StepAbortedError("stop")
 
     def validate(model: torch.nn.Module) -> tuple[dict[str, float], ExampleValues]:
-        policy = _FrozenPolicy(model, trainer, reference)
+        policy = _FrozenPolicy(model, run, reference)
         policy.baseline = baseline
         policy.abort_check = throttle(check_stop)
         pad_token_id = get_pad_token_id(prepared.tokenizer)
-        collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=trainer.micro_batch)
+        collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=run.micro_batch)
         if isinstance(job.method, PoolingMethod):
-            source = PoolingBatchSource(job.method, prepared, trainer.plan, collator, job.train.seed)
+            source = PoolingBatchSource(job.method, prepared, run.plan, collator, job.train.seed)
             metrics = source.evaluate()
             return metrics, source.example_values
         if not job.method.has_own_metrics:
             return _validate_loss(
-                collator, prepared.eval_sequences, shares_prefixes=trainer.plan.prefix_sharing is not None
+                collator, prepared.eval_sequences, shares_prefixes=run.plan.prefix_sharing is not None
             )
         if job.method.rollout_config is None:
             return evaluate_objective(collator, prepared.eval_sequences)
 
-        buffer = RolloutBuffer(job, trainer.plan, prepared, collator)
+        buffer = RolloutBuffer(job, run.plan, prepared, collator)
         metrics = buffer.evaluate()
         return metrics, buffer.example_values
 
     if reference.is_recording:
-        validate(load_base_model(as_saved(job), trainer.plan, prepared, ctx.device))
+        validate(load_base_model(as_saved(job), run.plan, prepared, ctx.device))
         reference.is_recording = False
         free_memory()
     return validate(load())
 
 
-def validate_initial_model(trainer: FinishedTrainer) -> dict[str, float]:
+def validate_initial_model(run: TrainedRun) -> dict[str, float]:
     """The `base.*` metrics that an online method takes before its first step, now on the original weights. Raises as
     `validate_model`."""
-    job = as_saved(trainer.job)
-    device = trainer.ctx.device
+    job = as_saved(run.job)
+    device = run.ctx.device
     if job.method.rollout_config is None or not job.evaluate.base:
         return {}
 
     def load() -> torch.nn.Module:
-        model = load_base_model(job, trainer.plan, trainer.prepared, device)
+        model = load_base_model(job, run.plan, run.prepared, device)
         initial = find_initial_adapter(job)
         if initial is None:
             return model
@@ -185,7 +183,7 @@ def validate_initial_model(trainer: FinishedTrainer) -> dict[str, float]:
         return attach_adapter(cast("HFModel", model), match_adapter_keys(folder, model))
 
     free_memory()
-    metrics, _ = validate_model(trainer, load)
+    metrics, _ = validate_model(run, load)
     return rename_scores(metrics, "base.")
 
 
@@ -218,13 +216,13 @@ def _make_single_rank_context(ctx: RunContext) -> RunContext:
     )
 
 
-def _read_baseline(trainer: FinishedTrainer) -> float:
+def _read_baseline(run: TrainedRun) -> float:
     """The objective's baseline at the step whose weights are the result. An earlier attempt may have taken it."""
-    if trainer.job.method.objective().baseline is None:
+    if run.job.method.objective().baseline is None:
         return 0.0
 
-    step = trainer.monitor.best_step if trainer.best_folder else trainer.state.step
-    for event in read_events(trainer.ctx.folder / "events.jsonl"):
+    step = run.result_step
+    for event in read_events(run.ctx.folder / "events.jsonl"):
         if event["step"] == step and BASELINE_METRIC in event:
             return event[BASELINE_METRIC]
     raise ConfigError("method", f"this run has not recorded `{BASELINE_METRIC}` for step {step}")

@@ -19,6 +19,7 @@ from lmray.components.sharding.base import Sharding
 from lmray.config.places import store_place
 from lmray.context import RunContext
 from lmray.job import TrainJob
+from lmray.job.ending import needs_forward_only
 from lmray.models.loading.hub_models import count_download, count_shards, make_download_need
 from lmray.models.loading.load import load_config
 from lmray.models.precision import get_stored_dtype
@@ -213,7 +214,11 @@ def _list_node_needs(
     if _uses_bucket(job):  # uploaded shards move into the local mirror if it is on the same disk
         retained = min(sizes["num_saves"] - 1, MAX_CHECKPOINTS) if is_same_file_system(scratch, folder) else 0
         models = sizes["result"] + _count_other_models(job, sizes)
-        num_bytes = math.ceil(retained * share * sizes["checkpoint"]) + has_rank0 * models
+        num_bytes = math.ceil(retained * share * sizes["checkpoint"])
+        if has_rank0:
+            num_bytes += models
+        elif sizes.get("is_in_store") and any(map(needs_forward_only, job.evaluate.tasks)):
+            num_bytes += sizes["result"]  # the ending loads its shards from the saved model
         hint = "set LMRAY_CACHE to a larger volume"
         needs.append(DiskNeed("the run's local copy", folder, num_bytes - count_bytes(folder.rglob("*")), hint))
     return needs

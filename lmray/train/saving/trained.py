@@ -90,8 +90,6 @@ class TrainedModel:
 
         if (method.prunes or not method.is_generative) and not method.has_own_conversion:
             self._adopt_result(folder)
-        elif isinstance(self.weights, Path) and self.prepared.has_images:
-            self.weights = folder  # a model finds its image processor beside its weights, and only `folder` gets one
         self.warnings += converter.warnings
 
     def _choose_conversion(self, converter: Converter) -> Callable[[Path, Path], None] | None:
@@ -132,7 +130,7 @@ class TrainedModel:
             yield folder
 
     def _adopt_result(self, folder: Path) -> None:
-        """Frees the trained model, so that the saved one in `folder` is evaluated in its place."""
+        """Frees the trained model, and counts the parameters of the saved one in `folder`."""
         method = self.job.method
         pooling = "rerank" if method.saves_classifier else method.pooling  # a reranker is a sequence classifier too
         saved = load_empty_model(folder, trust_remote_code=self.job.model.trust_remote_code, pooling=pooling)
@@ -156,10 +154,8 @@ class TrainedModel:
         model: Any = self._load_weights()
         set_packed_attention(model, self.plan.packed_attention)
         self._num_finalized = model.num_parameters()
-        compute_dtype = model.dtype
         with quiet():
             save_model(cast_weights(model, dtype), folder)
-        cast_weights(model, compute_dtype)  # back, because this model is evaluated next
         parent = {name: value for name, value in dump_facts(self.plan.model).items() if name not in SIZE_FACTS}
         finalizer.write_metadata(folder, model, parent)
 
@@ -170,14 +166,13 @@ class TrainedModel:
             return PeftModel.from_pretrained(self.job.method.with_head(base), str(adapter), torch_device="cpu")
 
     def load(self) -> torch.nn.Module:
-        """The model to evaluate after `save`, in the form in which it was saved."""
+        """The saved model, to evaluate it."""
         if self.load_quantized is not None:
             return self.load_quantized()
-        model = self._load_weights()
-        return model.to(self.device) if self.is_finalized else model  # a finalizer may leave it on the CPU
+        return self._load_weights(may_share=self.job.adapter.is_pure_lora)
 
-    def _load_weights(self) -> torch.nn.Module:
-        """The model in memory, or else loaded from its folder."""
+    def _load_weights(self, *, may_share: bool = False) -> torch.nn.Module:
+        """The model in memory, or else loaded from its folder. For `may_share`, see `load_base_model`."""
         if isinstance(self.weights, torch.nn.Module):
             return self.weights
 
@@ -188,7 +183,7 @@ class TrainedModel:
             configure_model(self.job, self.plan, model)
             return model
 
-        model = load_base_model(self.job, self.plan, self.prepared, self.device)
+        model = load_base_model(self.job, self.plan, self.prepared, self.device, may_share=may_share)
         model = attach_adapter(self.job, self.plan, model)
         self.job.adapter.load(model, self.weights)
         return model.to(self.device)
@@ -199,12 +194,3 @@ class TrainedModel:
         if self.job.evaluate.engine is not None or self.job.quantize:  # both need the shared model's memory
             shared.release_model()
         free_memory()
-
-
-def must_reload_base(job: TrainJob) -> bool:
-    """Whether the base model must be reloaded for evaluation, because disabling the adapter does not restore it. It
-    then replaces the trained model in memory."""
-    is_base_lost = (
-        job.method.prunes or job.method.pooling is not None or job.adapter.changes_base or job.quantize is not None
-    )
-    return is_base_lost and job.evaluate.base and bool(job.evaluate.tasks)

@@ -107,7 +107,7 @@ class Submitted:
         if word == "late_notice":
             self.shrinker.handle({"lease": Notice("chat", 1e18)})
         if may_hand_over:
-            return Handover("stopped", "run", world_size=4, loading="by part", prepare_s=0, evaluate_s=0)
+            return Handover(world_size=4, loading="by part", seconds=0, prepare_s=0, evaluate_s=0)
         return Result("stopped" if word == "stops" else "succeeded", "run")
 
 

@@ -15,6 +15,12 @@ from lmray.train.program import train
 from tests.unit.train.ending.test_ending import BEST, EVALUATE, OUTPUT, get_scores
 
 
+def train_or_hand_over(job, ctx, *, may_hand_over=False, **options):
+    handovers = []
+    result = train(job, ctx, on_handover=handovers.append if may_hand_over else None, **options)
+    return handovers[0] if handovers else result
+
+
 @pytest.fixture
 def job(tiny_model, tiny_data, tmp_path):
     def make(store="store", **changes):
@@ -28,7 +34,9 @@ def job(tiny_model, tiny_data, tmp_path):
 def run(tmp_path):
     def run(job, **options):
         storage = open_run_storage(job)
-        return train(job, LocalContext(storage.folder, scratch=tmp_path / "scratch", run_storage=storage), **options)
+        return train_or_hand_over(
+            job, LocalContext(storage.folder, scratch=tmp_path / "scratch", run_storage=storage), **options
+        )
 
     return run
 
@@ -101,7 +109,7 @@ def test_another_node_ends_the_run_from_its_bucket(job, bucket, tmp_path, monkey
         storage = open_run_storage(remote)
         context = LocalContext(storage.folder, scratch=tmp_path / "scratch", run_storage=storage)
         with storage.syncing_up(context.retry):
-            return train(remote, context, **options)
+            return train_or_hand_over(remote, context, **options)
 
     expected = run_here(job(), tmp_path / "scratch")
     found = run_on("second", handover=run_on("first", may_hand_over=True))

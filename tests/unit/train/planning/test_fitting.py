@@ -13,7 +13,7 @@ from lmray.scheduling.resources.hardware import Machine
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.callbacks.base import TrainerState
-from lmray.train.ending.finished import TrainingRecord
+from lmray.train.ending.finished import TrainedRun, TrainingRecord
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.program import train
@@ -85,4 +85,4 @@ def test_a_repeated_ending_takes_no_larger_micro_batch_than_its_plan(tiny_model,
     state = TrainerState(plan.run_key, 6, 24, 0.0).to_json()
     record = TrainingRecord(state, 4, 1, 1, 1, peak_memory_bytes=(), warnings=())
     context = LocalContext(run_folder(job), scratch=tmp_path / "scratch")
-    assert record.restore_trainer(job, plan, prepared, context).micro_batch == 2
+    assert TrainedRun(job, plan, prepared, context, record).micro_batch == 2
