@@ -32,10 +32,11 @@ from lmray.evaluate.metric_table import comparison_rows
 from lmray.job import EvaluateJob, SweepJob
 from lmray.programs import run_on_one_rank
 from lmray.store.metrics.events import read_events
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
 from lmray.sweep.formatting import format_value
-from lmray.sweep.record import RESULT_FILE, read_trials
+from lmray.sweep.record import read_trials
 from lmray.testing.jobs import write_jsonl
 from lmray.train.sweep_planning.space import LORA_RATES, RANKS
 
@@ -161,7 +162,7 @@ def count_costs(sweep: SweepJob, cpu_s: float, num_validation_rows: int) -> dict
 
 def compare_winners(full: SweepJob, early: SweepJob, work: Path) -> None:
     """Prints both winners' scores on the test rows, with the paired interval of their difference."""
-    results = [json.loads((run_folder(sweep) / RESULT_FILE).read_bytes()) for sweep in (full, early)]
+    results = [json.loads((run_folder(sweep) / RunFolder.RESULT).read_bytes()) for sweep in (full, early)]
     for sweep, result in zip((full, early), results, strict=True):
         values = ", ".join(f"{key}={format_value(value)}" for key, value in result["details"]["values"].items())
         accuracy = result["metrics"][METRIC]

@@ -29,9 +29,9 @@ from lmray.job import TrainJob
 from lmray.job.sweep import FRACTION_KEY
 from lmray.new.command import DEFAULT_MODEL
 from lmray.new.sweep import NUM_TRIALS, STEP_FRACTION
+from lmray.store.run_folder import RunFolder
 from lmray.sweep.staged import RATE
 from lmray.sweep.uncertainty import compute_interval, resample_losses
-from lmray.train.record import PLAN
 from lmray.train.sweep_planning.space import find_usual_rate
 from lmray.train.validation.example_values import read_example_values
 
@@ -94,7 +94,7 @@ def make_job(bench: Bench, splits: Splits) -> TrainJob:
 def train(bench: Bench, job: TrainJob, rate: float) -> Run:
     name, steps = bench.train("sample", job.changed({RATE: rate}))
     folder = bench.work / "store" / "runs" / name
-    plan = json.loads((folder / PLAN).read_bytes())
+    plan = json.loads((folder / RunFolder.PLAN).read_bytes())
     losses_N2 = read_example_values(folder, "eval.loss")
     assert losses_N2 is not None
     return Run(rate, steps, plan["data"]["train_tokens"], losses_N2)

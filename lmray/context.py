@@ -15,6 +15,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.progress_state import ProgressFile
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.checkpoints import checkpoint_name
 from lmray.store.runs.storage import FolderRunStorage, RunStorage
 from lmray.store.storage.files import write_manifest
@@ -217,7 +218,7 @@ class LocalContext:
 
         folder.mkdir(parents=True, exist_ok=True)
         scratch.mkdir(parents=True, exist_ok=True)
-        self._events = EventLog(folder / "events.jsonl")
+        self._events = EventLog(folder / RunFolder.EVENTS)
         self._progress = ProgressFile(folder)
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:

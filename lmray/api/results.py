@@ -20,7 +20,8 @@ from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.evaluate.error_table import ERROR_SHEETS, name_table_file, parse_error_table
 from lmray.store.metrics.events import read_events
-from lmray.store.runs.event_segments import EVENTS, read_event_log
+from lmray.store.run_folder import RunFolder
+from lmray.store.runs.event_segments import read_event_log
 from lmray.store.storage.store import open_store
 
 if TYPE_CHECKING:
@@ -149,7 +150,7 @@ class JobResult(Result):
         store = open_store(self.location.store)
         archives = [other for other in store.folders("runs") if other.rpartition(".")[0] == name]
         for run in (name, *archives):
-            if self.details["run_key"].encode() in (store.get(f"runs/{run}/result.json") or b""):
+            if self.details["run_key"].encode() in (store.get(f"runs/{run}/{RunFolder.RESULT}") or b""):
                 return run
         return name
 
@@ -173,12 +174,12 @@ class JobResult(Result):
         with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
             if self.location.address is None:
                 log = read_event_log(open_store(self.location.store), Path("runs", run, trial).as_posix())
-                Path(scratch, EVENTS).write_bytes(log)
-                return read_events(Path(scratch, EVENTS))
+                Path(scratch, RunFolder.EVENTS).write_bytes(log)
+                return read_events(Path(scratch, RunFolder.EVENTS))
 
             from lmray.api.runner.downloads import download_run_files
 
-            name = (trial / EVENTS).as_posix()
+            name = (trial / RunFolder.EVENTS).as_posix()
             download_run_files(run, [name], Path(scratch), address=self.location.address, store=self.location.store)
             return read_events(Path(scratch, name))
 

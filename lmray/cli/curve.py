@@ -19,6 +19,7 @@ from lmray.cli.output import (
 )
 from lmray.cli.owners import confirm_archiving
 from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, run_to_completion
+from lmray.store.run_folder import RunFolder
 
 MetricOption = Annotated[
     str | None,
@@ -61,4 +62,4 @@ def curve(
             print_stderr("the same command resumes")
         print_result_and_exit(result, as_json=as_json)
     lines = [format_table(*tabulate_curve(found)), "", found["summary"], "", *found["notes"], ""]
-    emit(result.to_json(), "\n".join([*lines, f"report    {result.run}/report.html"]), as_json=as_json)
+    emit(result.to_json(), "\n".join([*lines, f"report    {result.run}/{RunFolder.REPORT}"]), as_json=as_json)

@@ -27,6 +27,7 @@ from lmray.serve.client import stream_chat
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.display import display_progress
 from lmray.store.metrics.events import read_events
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.store import open_store, run_folder
 from lmray.store.storage.target import format_local_option
 
@@ -95,7 +96,7 @@ def format_scores(trained: Result, three_shot: Result) -> str:
     gain = 100 * (trained.metrics["eval.json_match"] - three_shot.metrics["eval.json_match"])
 
     # A new LoRA adapter changes no output, so the first step's loss is the base model's.
-    events = read_events(Path(trained.run) / "events.jsonl")
+    events = read_events(Path(trained.run) / RunFolder.EVENTS)
     base_loss = next(event["train.loss"] for event in events if "train.loss" in event)
     return f"""
 {compared}

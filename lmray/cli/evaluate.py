@@ -20,6 +20,7 @@ from lmray.cli.output import (
     print_stderr,
 )
 from lmray.errors import ArtifactError, ConfigError, did_you_mean
+from lmray.store.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from lmray.store.runs.storage import RunStorage
@@ -141,7 +142,7 @@ def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:
     with clean_stdout(as_json):
         result = run_to_completion(make_job(EvaluateCommand(*arguments)))
     if result.status == "succeeded" and (as_json or not has_terminal_output()):  # the summary names it
-        print_stderr(f"comparison: {result.run}/comparison.html")
+        print_stderr(f"comparison: {result.run}/{RunFolder.COMPARISON}")
     print_result_and_exit(result, as_json=as_json)
 
 

@@ -10,6 +10,7 @@ import typer
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import CLIENT, AsJson, clean_stdout, emit, format_table, print_stderr
 from lmray.errors import ArtifactError, ConfigError
+from lmray.store.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from lmray.store.storage.store import Store
@@ -94,7 +95,7 @@ def _locate(run: str, store: str | None) -> tuple[Store, str]:
         return open_store(str(folder.parent)), folder.name
 
     opened = open_store(store, retry=None)
-    if is_run_name(run) and opened.stamp(f"runs/{run}/job.yaml") is None:
+    if is_run_name(run) and opened.stamp(f"runs/{run}/{RunFolder.JOB}") is None:
         find_run(opened, run)
     return opened, f"runs/{run}"
 

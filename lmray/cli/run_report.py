@@ -13,12 +13,13 @@ from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError
 from lmray.store.metrics import page
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.event_segments import read_event_log
 from lmray.store.runs.listing import parse_file, parse_last_event
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.store import Store
 
-PAGES = ("report.html", "comparison.html")
+PAGES = (RunFolder.REPORT, RunFolder.COMPARISON)
 SUMMARY_PAGE = "summary.html"
 
 
@@ -75,12 +76,12 @@ class RunReport:
 
 def read_kind(store: Store, prefix: str) -> str:
     """The kind of the run at `prefix`. Without a job file it is `train`, whose reader says what is missing."""
-    return str(_read_document(store, f"{prefix}/job.yaml").get("kind", "train"))
+    return str(_read_document(store, f"{prefix}/{RunFolder.JOB}").get("kind", "train"))
 
 
 def read_report(store: Store, prefix: str) -> RunReport:
     """Reads only the few files that it needs: a run in a bucket may have gigabytes of rows."""
-    job = _read_document(store, f"{prefix}/job.yaml")
+    job = _read_document(store, f"{prefix}/{RunFolder.JOB}")
     result = _read_result(store, prefix)
     if result is not None:
         metrics = result.metrics
@@ -108,7 +109,7 @@ def read_report(store: Store, prefix: str) -> RunReport:
 
 def _read_result(store: Store, prefix: str) -> Result | None:
     """None if the run has not ended. Raises ArtifactError if its result is damaged."""
-    key = f"{prefix}/result.json"
+    key = f"{prefix}/{RunFolder.RESULT}"
     content = store.get(key)
     if content is None:
         return None

@@ -22,6 +22,7 @@ from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.metric_table import describe_answer_shares, format_delta, format_name, list_compared_metrics
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.store.metrics.names import ANSWER_SHARES, SEEN_ROWS, get_metric
+from lmray.store.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from lmray.context import Result
@@ -441,7 +442,7 @@ def _list_outputs(result: Result, access: StoreAccess | None) -> list[tuple[str,
     if result.status == "stopped":
         return [*outputs, ("run", result.run), ("next", "the same command resumes the run")]
     if "answers" not in details:  # batch inference writes no report
-        page = "comparison.html" if "targets" in details else "report.html"
+        page = RunFolder.COMPARISON if "targets" in details else RunFolder.REPORT
         outputs.append(("report", f"{result.run}/{page}"))
         if access is not None and access.is_remote:
             name = result.run.rpartition("/")[2]

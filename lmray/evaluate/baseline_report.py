@@ -23,6 +23,7 @@ from lmray.store.metrics.page import (
     render_preformatted,
     render_table,
 )
+from lmray.store.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from lmray.context import Result
@@ -159,7 +160,7 @@ def list_next_runs(baselines: Baselines) -> list[NextRun]:
 def format_next_run(run: str, next_run: NextRun) -> str:
     """The command for `next_run`, on a machine that has the folder `run`."""
     overrides = [f"{key}={value}" for key, value in next_run["overrides"].items()]
-    return shlex.join(["lmray", "run", f"{run}/job.yaml", *overrides])
+    return shlex.join(["lmray", "run", f"{run}/{RunFolder.JOB}", *overrides])
 
 
 def list_baseline_facts(result: Result) -> list[tuple[str, str]]:

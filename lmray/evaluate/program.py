@@ -77,12 +77,11 @@ from lmray.store.artifacts.artifact import Artifact
 from lmray.store.artifacts.evaluations import Scores
 from lmray.store.metrics.names import SEEN_ROWS
 from lmray.store.metrics.progress_state import with_label
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import take_over_evaluation
-from lmray.store.runs.results import write_result
 from lmray.store.runs.storage import FolderRunStorage, open_run_storage
 from lmray.store.storage.files import folder_digests, read_json, sha256_json
 
-RESULT = "result.json"
 Adapters = Sequence[ResolvedAdapter | None]
 EvaluateFn = Callable[..., TargetResult]
 """`evaluate_model`, bound to a model and its adapter."""
@@ -118,9 +117,9 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     storage = open_run_storage(job)
     archive_review(storage if storage.folder == ctx.folder else FolderRunStorage(ctx.folder))
     take_over_evaluation(job, ctx.folder)
-    if (ctx.folder / RESULT).is_file():
+    if RunFolder(ctx.folder).is_finished:
         clear_result_cache(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
-    for old in (ctx.folder / RESULT, ctx.folder / SUMMARY, *ctx.folder.glob("answers-*.jsonl")):
+    for old in (ctx.folder / RunFolder.RESULT, ctx.folder / SUMMARY, *ctx.folder.glob("answers-*.jsonl")):
         old.unlink(missing_ok=True)
     remove_error_tables(ctx.folder)
     write_stored_job(ctx.folder, job, resumes=False)
@@ -168,8 +167,8 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     status = "failed" if details.get("worse") else "succeeded"
     result = Result(status, str(ctx.folder), metrics=metrics, seconds=seconds, details=details)
     completions = {label: target.completions for label, target in results.items()}
-    write_comparison(ctx.folder / "comparison.html", name=job.name, result=result, completions=completions)
-    write_result(ctx.folder, result.to_json() | {"job": redact_urls(dump(job))})
+    write_comparison(ctx.folder / RunFolder.COMPARISON, name=job.name, result=result, completions=completions)
+    RunFolder(ctx.folder).write_result(result.to_json() | {"job": redact_urls(dump(job))})
     clear_result_cache(ctx.folder)
     return result
 

@@ -23,15 +23,14 @@ from lmray.evaluate.completions import CompletionRecord, read_completions, sampl
 from lmray.evaluate.confidence import reference_label, wilson_interval
 from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.store.metrics.page import render_page
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import find_free_archive
-from lmray.store.runs.results import read_result, write_result
 from lmray.store.runs.storage import RunStorage
 from lmray.store.storage.files import sha256_json, write_atomic, write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
 
 KEY = "review-key.json"
-RESULT = "result.json"
 SHEET = "sheet.html"
 REVIEWS = "reviews"
 CHOICES = ("left", "right", "tie", "bad")
@@ -104,8 +103,8 @@ def count_votes(run: Path, votes: Path) -> ReviewResult:
     The result has the votes that were counted last, and `reviews/` keeps all votes with their tallies.
     Raises ArtifactError without a key or result, and DataError for votes of another run's sheet."""
     key = _read_key(run)
-    result_path = run / RESULT
-    if not result_path.is_file():
+    result_path = run / RunFolder.RESULT
+    if not RunFolder(run).is_finished:
         raise ArtifactError(str(result_path), "does not exist: the run has not finished")
     sheet, _ = _parse_votes(votes)
     key = _find_key(run, sheet) or key
@@ -119,7 +118,7 @@ def count_votes(run: Path, votes: Path) -> ReviewResult:
         raise ArtifactError(str(run), f"the completions of `{changed[0]}` changed since the sheet", hint=hint)
 
     review = _tally(key, choices, by_label)
-    result = read_result(run, hint="run the evaluation again")
+    result = RunFolder(run).read_result(hint="run the evaluation again")
     replaced = result.get("details", {}).get("human_review")
     if replaced is not None and replaced != asdict(review):
         _keep_tally(run, replaced)
@@ -130,7 +129,7 @@ def count_votes(run: Path, votes: Path) -> ReviewResult:
     if review.judge_agreement is not None:
         result["metrics"]["eval.judge_agreement"] = review.judge_agreement.rate
     result.setdefault("details", {})["human_review"] = asdict(review)
-    write_result(run, result)
+    RunFolder(run).write_result(result)
     return review
 
 

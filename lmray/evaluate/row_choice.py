@@ -35,6 +35,7 @@ from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
 from lmray.models.pooling.spec import find_pooling_task
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.fingerprints import read_run_fingerprints, read_trained_rows
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.store import open_store
 
 Origins = Mapping[str, Mapping[str, Any]]
@@ -197,7 +198,7 @@ def _read_origins(job: EvaluateJob) -> Origins:
     origins = {}
     for name in sorted(name.removeprefix(ARTIFACT_PREFIX) for name in names):
         folder = Path(name).expanduser()
-        if folder.is_dir() and not folder.resolve().with_name("result.json").is_file():  # it lies in no run's folder
+        if folder.is_dir() and not RunFolder(folder.resolve().parent).is_finished:  # it lies in no run's folder
             continue
         with suppress(ConfigError):  # a model on the Hub has no artifact's name
             if lineage := list_origins(name, job.storage):

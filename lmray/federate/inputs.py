@@ -10,6 +10,7 @@ from lmray.federate.jobs import get_partition_file, list_federation_inputs, make
 from lmray.federate.partition import make_partitions
 from lmray.job import FederateJob
 from lmray.job.inputs import check_unchanged, read_inputs
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json
 from lmray.train.planning.prepare import prepare_training
@@ -42,7 +43,7 @@ def _find_change_by_plans(job: FederateJob, folder: Path) -> str | None:
                 return "data: the rows of `job.data.train` have changed"
 
     for site in job.sites:
-        path = max(folder.glob(f"sites/{site.name}/*/plan.json"), default=None)
+        path = max(folder.glob(f"sites/{site.name}/*/{RunFolder.PLAN}"), default=None)
         if path is None:
             continue
         plan = read_json(path, hint=RESTART_HINT)

@@ -16,8 +16,9 @@ from lmray.job import EvaluateJob, FederateJob, Site, Target, TrainJob
 from lmray.job.changes import check_same, differs_only_in_sources
 from lmray.job.choices import spell_out
 from lmray.job.inputs import Input, check_unchanged, list_inputs
-from lmray.job.stored import JOB_FILE, load_stored_job
+from lmray.job.stored import load_stored_job
 from lmray.scheduling.resources.spec import ONE_WORKER
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.storage import open_run_storage
 
 MUTABLE_FIELDS = (
@@ -29,7 +30,7 @@ MUTABLE_FIELDS = (
 
 def check_federation(job: FederateJob, folder: Path) -> FederateJob | None:
     """The federation job stored in `folder`, if any. Raises ConfigError if it differs from `job`."""
-    stored = load_stored_job(FederateJob, folder / JOB_FILE)
+    stored = load_stored_job(FederateJob, folder / RunFolder.JOB)
     what = f"federation `{job.name}`"
     if stored is not None and differs_only_in_sources(stored, job, ignore=MUTABLE_FIELDS):
         check_unchanged(what, list_federation_inputs(job), folder, job.storage)

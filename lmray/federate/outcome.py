@@ -28,12 +28,11 @@ from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.models.registration import NOT_COMPARED, Candidate, register_model, verify_model
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.names import ANSWER_SHARES
-from lmray.store.runs.results import write_result
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import replace_folder, sha256_json
 from lmray.store.storage.store import open_store
 from lmray.train.ending.call import describe_job_call
 
-RESULT_FILE = "result.json"
 RATE_TASKS = (Accuracy, ExactMatch, JsonMatch)
 """The tasks whose scores are the fraction of rows that are right."""
 
@@ -110,7 +109,7 @@ def finalize_federation(
         artifact = register_model(artifacts, name, candidate, verification, metrics=metrics, link=False).ref
     result = Result("succeeded", str(folder), artifact, metrics, seconds, details)
     write_report(folder, job, rounds, result)
-    write_result(folder, result.to_json())
+    RunFolder(folder).write_result(result.to_json())
     return result
 
 

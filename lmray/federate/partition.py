@@ -15,6 +15,7 @@ from lmray.errors import DataError
 from lmray.federate.jobs import get_partition_file, make_site_job
 from lmray.job import FederateJob, Site
 from lmray.models.loading.source import find_job_model
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, write_atomic
@@ -43,7 +44,7 @@ def partition_dataset(job: FederateJob) -> None:
 
 
 def _has_trained_on_other_data(job: FederateJob, site: Site) -> bool:
-    path = max(open_run_storage(job).folder.glob(f"sites/{site.name}/*/plan.json"), default=None)
+    path = max(open_run_storage(job).folder.glob(f"sites/{site.name}/*/{RunFolder.PLAN}"), default=None)
     if path is None:
         return False
     return read_json(path, hint=RESTART_HINT)["data"]["digest"] != prepare_training(make_site_job(job, site)).digest

@@ -28,7 +28,7 @@ from lmray.federate.aggregation import SiteUpload, factors_from_arrays, make_agg
 from lmray.federate.inputs import check_same_inputs
 from lmray.federate.jobs import check_federation, get_aggregator, list_federation_inputs
 from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, SecureMean, TrainRequest, TrainResult, join_digests
-from lmray.federate.outcome import RESULT_FILE, finalize_federation, make_eval_request
+from lmray.federate.outcome import finalize_federation, make_eval_request
 from lmray.federate.plan import (
     RoundTiming,
     SitePlan,
@@ -64,13 +64,12 @@ from lmray.federate.weights import (
 from lmray.job import FederateJob, Site
 from lmray.job.inputs import identify_inputs, write_inputs
 from lmray.job.stored import write_stored_job
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import write_owner_if_new
-from lmray.store.runs.results import read_result
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, write_atomic, write_json
 from lmray.store.upgrade.formats import with_format
 
-PLAN_FILE = "plan.json"
 POLL_S = 0.2
 """Polling interval, which bounds the delay of a signal that was delivered to another thread."""
 MIN_STRAGGLER_WAIT_S = 60.0
@@ -105,10 +104,9 @@ def read_finished_result(job: FederateJob, folder: Path) -> Result | None:
         return None
     check_same_inputs(job, folder)
 
-    path = folder / RESULT_FILE
-    if not path.is_file() or stored.rounds != job.rounds:
+    if not RunFolder(folder).is_finished or stored.rounds != job.rounds:
         return None
-    fields = read_result(folder, hint="remove it; the same command writes it again")
+    fields = RunFolder(folder).read_result(hint="remove it; the same command writes it again")
     return Result(**{"details": {}, **fields, "status": "already-done"}).with_run_folder(folder)
 
 
@@ -122,12 +120,12 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
     stored = check_federation(job, folder)
     if stored is not None:
         check_same_inputs(job, folder)
-    (folder / RESULT_FILE).unlink(missing_ok=True)
+    (folder / RunFolder.RESULT).unlink(missing_ok=True)
     write_owner_if_new(folder)
     write_inputs(folder, identify_inputs(list_federation_inputs(job), job.storage))
     write_stored_job(folder, job)
     coordinator = Coordinator(job, sites, setup, folder)
-    write_json(folder / PLAN_FILE, with_format({"sites": [asdict(plan) for plan in coordinator.plans.values()]}))
+    write_json(folder / RunFolder.PLAN, with_format({"sites": [asdict(plan) for plan in coordinator.plans.values()]}))
     setup.log("\n".join(format_plans(coordinator.plans, setup.capacities)))
     for name in sorted({site.name for site in job.sites} - coordinator.plans.keys()):
         setup.log(f"site `{name}` has not connected; it joins if it is connected when the same command is run again")
@@ -141,7 +139,7 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
 
 def _load_or_make_plans(job: FederateJob, setup: FederationSetup, folder: Path) -> dict[str, SitePlan]:
     """Plans of all sites that ever connected. Stored ones are reused: sites started with them, and speeds vary."""
-    path = folder / PLAN_FILE
+    path = folder / RunFolder.PLAN
     content = read_json(path, hint="remove it to replan the sites") if path.is_file() else {"sites": ()}
     stored = {entry["site"]: SitePlan(**entry) for entry in content["sites"]}
     if all(capacity.site.name in stored for capacity in setup.capacities):

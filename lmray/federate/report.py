@@ -18,6 +18,7 @@ from lmray.job import FederateJob
 from lmray.store.metrics import page
 from lmray.store.metrics.page import Cell, number_cell
 from lmray.store.metrics.plots import render_png, set_fonts
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_atomic
 from lmray.train.reporting.call import render_call_section
 
@@ -28,7 +29,7 @@ def write_report(folder: Path, job: FederateJob, rounds: Sequence[RoundRecord], 
     """Writes both files into the run folder."""
     png = plot_rounds(job, rounds)
     write_atomic(folder / "federate.png", png)
-    write_atomic(folder / "report.html", page.render_page(job.name, _render_body(folder, job, rounds, result, png)))
+    write_atomic(folder / RunFolder.REPORT, page.render_page(job.name, _render_body(folder, job, rounds, result, png)))
 
 
 def plot_rounds(job: FederateJob, rounds: Sequence[RoundRecord]) -> bytes:

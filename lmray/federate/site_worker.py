@@ -26,6 +26,7 @@ from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.programs import open_local_context, run_program
 from lmray.scheduling.resources.hardware import Machine, freeze_gc
 from lmray.store.metrics.events import read_events
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, sha256_json, write_atomic, write_json
 from lmray.store.upgrade.formats import with_format
@@ -161,7 +162,7 @@ def _write_adapter(folder: Path, request: EvalRequest) -> str:
 
 
 def _read_round_metrics(folder: Path, request: TrainRequest) -> dict[str, float]:
-    history = read_events(folder / "events.jsonl")
+    history = read_events(folder / RunFolder.EVENTS)
     events = [event for event in history if request.begins < event["step"] <= request.ends]
     losses = [event["train.loss"] for event in events]
     step_s = sum(event["train.tokens"] / event["train.tokens_per_s"] for event in events)

@@ -47,6 +47,7 @@ from lmray.models.loading.source import ResolvedModel, find_job_model, find_mode
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, read_pooling_spec
 from lmray.models.vision.processor import require_image_processor
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import check_writable, read_json, sha256_json
 from lmray.store.storage.store import open_store, run_folder
@@ -55,7 +56,6 @@ from lmray.store.upgrade.plans import upgrade_plan
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-PLAN = "plan.json"
 OWNER = "run.json"
 """Written to the output folder before any shard; names the run that owns it."""
 logger = get_logger(__name__)
@@ -196,7 +196,7 @@ def _read_pinned_adapters(job: BatchJob, plan: GeneratePlan | None) -> dict[str,
     """The version of each adapter in `plan`, or else in the plan of an unfinished run, whose shards must agree."""
     if plan is not None:
         return {text: adapter.name for text, adapter in plan.adapters.items()}
-    if (run_folder(job) / "result.json").is_file():
+    if RunFolder(run_folder(job)).is_finished:
         return {}
     stored = _read_plan(job)
     return {text: adapter["name"] for text, adapter in stored["adapters"].items()} if stored else {}
@@ -422,7 +422,7 @@ def check_can_start(job: BatchJob, plan: GeneratePlan) -> None:
 
 def _check_run(job: BatchJob, plan: GeneratePlan) -> None:
     """Raise ConfigError if the job's run folder holds a different run than `plan`."""
-    path = run_folder(job) / PLAN
+    path = run_folder(job) / RunFolder.PLAN
     stored = _read_plan(job)
     if stored is not None:
         _check_same(stored, plan, job)
@@ -437,7 +437,7 @@ def _check_same(stored: Mapping[str, Any], plan: GeneratePlan, job: BatchJob) ->
 
 def _read_plan(job: BatchJob) -> dict[str, Any] | None:
     """The plan that an earlier attempt has stored. None if there is none, or if it is of another kind of job."""
-    path = run_folder(job) / PLAN
+    path = run_folder(job) / RunFolder.PLAN
     record = read_json(path, hint=RESTART_HINT) if path.is_file() else None
     if not isinstance(record, dict) or not {"run_key", "fields", "model", "adapters", "data"} <= record.keys():
         return None

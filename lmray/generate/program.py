@@ -15,14 +15,7 @@ from typing import Any
 
 from lmray.context import Result, RunContext
 from lmray.errors import LmrayError
-from lmray.generate.plan import (
-    OWNER,
-    PLAN,
-    GeneratePlan,
-    check_can_start,
-    output_folder,
-    plan_generation,
-)
+from lmray.generate.plan import OWNER, GeneratePlan, check_can_start, output_folder, plan_generation
 from lmray.generate.shards import ShardRecord, busy_seconds
 from lmray.generate.synthesis import DROPPED, has_current_rows, keep_edited_rows, write_rows
 from lmray.generate.worker import open_shard_store, start_worker
@@ -32,13 +25,12 @@ from lmray.scheduling.resources.cuda import select_device
 from lmray.store.metrics.display import ProgressDisplay
 from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.progress_state import EtaEstimator
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import write_owner_if_new
-from lmray.store.runs.results import read_result, write_result
 from lmray.store.storage.files import MANIFEST, read_json, sha256_json, write_json
 from lmray.store.storage.store import run_folder
 from lmray.store.upgrade.formats import with_format
 
-RESULT = "result.json"
 ShardRunner = Callable[[BatchJob, GeneratePlan, Sequence[int]], Iterator[ShardRecord]]
 """Generates the given shards and yields each one's record when it is finished, in any order."""
 
@@ -70,15 +62,14 @@ def generate_in_process(
 
 def load_finished_result(job: BatchJob, plan: GeneratePlan) -> Result | None:
     """The stored result if the run has finished and all its files are intact: `already-done`, unless rows failed."""
-    path = run_folder(job) / RESULT
     manifest = output_folder(job) / MANIFEST
-    has_result = path.is_file() and manifest.is_file()
+    has_result = RunFolder(run_folder(job)).is_finished and manifest.is_file()
     if not has_result or len(open_shard_store(job, plan).find_finished()) < plan.num_shards:
         return None
     hint = "remove it, and the same command rebuilds it from the shards"
     if read_json(manifest, hint=hint).get("run_key") != plan.run_key:
         return None
-    result = Result(**read_result(run_folder(job), hint=hint)).with_run_folder(run_folder(job))
+    result = Result(**RunFolder(run_folder(job)).read_result(hint=hint)).with_run_folder(run_folder(job))
     if result.status != "failed":
         result = replace(result, status="already-done")
     return None if isinstance(job, SynthesizeJob) and not has_current_rows(job, plan, result.details) else result
@@ -96,11 +87,11 @@ def generate(
     shards = open_shard_store(job, plan)
     write_owner_if_new(folder)
     write_stored_job(folder, job)
-    write_json(folder / PLAN, with_format(plan.to_json()))
+    write_json(folder / RunFolder.PLAN, with_format(plan.to_json()))
     shards.clean_up()
     if isinstance(job, SynthesizeJob):
-        keep_edited_rows(job, folder / RESULT)
-    (folder / RESULT).unlink(missing_ok=True)
+        keep_edited_rows(job, folder / RunFolder.RESULT)
+    (folder / RunFolder.RESULT).unlink(missing_ok=True)
     write_json(output_folder(job) / OWNER, plan.owner)
     done = shards.find_finished()
     reporter = _ProgressReporter(folder, plan, done, display)
@@ -122,7 +113,7 @@ class _ProgressReporter:
     ) -> None:
         self._total = plan.data.rows
         self._display = display
-        self._log = EventLog(folder / "events.jsonl")
+        self._log = EventLog(folder / RunFolder.EVENTS)
         self._log.begin_attempt(len(done), world_size=1)
         self._started = time.time()
         self._initial = aggregate_shard_metrics([*done.values()])
@@ -180,7 +171,7 @@ def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardReco
         status = "failed"
         details["failed"] = [_describe_failed_rows(job, metrics)]
     result = Result(status, str(folder), metrics=metrics, seconds=seconds, details=details)
-    write_result(folder, result.to_json())
+    RunFolder(folder).write_result(result.to_json())
     return result
 
 

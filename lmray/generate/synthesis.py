@@ -41,12 +41,12 @@ from lmray.store.metrics.page import (
     render_preformatted,
     render_table,
 )
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import keep_if_edited, read_json, sha256_file, write_atomic
 from lmray.store.storage.store import run_folder
 
 ROWS = "train.jsonl"
 DROPPED = "dropped.jsonl"
-REPORT = "report.html"
 NUM_KEPT_SHOWN = 20
 NUM_DROPPED_SHOWN = 5
 MAX_SKIPPED_SHOWN = 100
@@ -85,7 +85,7 @@ def write_rows(
     metrics |= {"synthesize.dropped": len(dropped), "synthesize.yield": len(kept) / len(rows)}
     write_atomic(folder / DROPPED, _to_jsonl(dropped))
     page = render_report(plan, rows, {**spent, **metrics}, prompts.skipped, describe_usage(servers))
-    write_atomic(run_folder(job) / REPORT, page.encode("utf-8", "replace"))
+    write_atomic(run_folder(job) / RunFolder.REPORT, page.encode("utf-8", "replace"))
     if not kept:
         (folder / ROWS).unlink(missing_ok=True)
         found = "no row was kept: " + ", ".join(f"{count} {reason}" for reason, count in reasons.items())

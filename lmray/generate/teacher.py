@@ -27,8 +27,9 @@ from lmray.generate.facts import SynthesisFacts
 from lmray.job import SynthesizeJob
 from lmray.job.inputs import identify_inputs, list_changed, list_unplanned_inputs, read_inputs
 from lmray.models.precision import resolve_dtype
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
-from lmray.store.storage.files import read_json, sha256_file, sha256_json
+from lmray.store.storage.files import sha256_file, sha256_json
 from lmray.store.storage.store import run_folder
 from lmray.store.upgrade.sections import to_digest_form
 
@@ -118,9 +119,9 @@ def _add_reward_inputs(job: SynthesizeJob, selection: str) -> str:
         return selection
 
     # A finished run whose selection has no such digests stays finished, unless a recorded input has changed.
-    path = run_folder(job) / "result.json"
-    if path.is_file() and read_json(path, hint=RESTART_HINT).get("details", {}).get("selection") == selection:
-        recorded = {field.removeprefix("filters."): one for field, one in (read_inputs(path.parent) or {}).items()}
+    run = RunFolder(run_folder(job))
+    if run.is_finished and run.read_result(hint=RESTART_HINT).get("details", {}).get("selection") == selection:
+        recorded = {field.removeprefix("filters."): one for field, one in (read_inputs(run.path) or {}).items()}
         if not list_changed(recorded, current):
             return selection
     return sha256_json([selection, [identity.digest for identity in current.values()]])

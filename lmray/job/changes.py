@@ -15,9 +15,9 @@ from typing import Any
 from lmray.config import Config, OmitFromRunKey, dump
 from lmray.config.annotations import find_annotated, join_place, walk_fields
 from lmray.errors import RunChangedError, RunConflictError
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
-from lmray.store.storage.files import read_json
 
 SOURCES = ("*.source",)
 """The fields that hold the location of content which is compared by its digest."""
@@ -170,7 +170,7 @@ def _describe_data(stored: Mapping[str, Any], current: Mapping[str, Any], settin
 
 def _suggest_further_training(name: str, folder: Path) -> str | None:
     """A hint on training further from the run's artifact, or None if it registered none."""
-    path = folder / "result.json"
-    artifact = read_json(path, hint=RESTART_HINT).get("artifact") if path.is_file() else None
+    run = RunFolder(folder)
+    artifact = run.read_result(hint=RESTART_HINT).get("artifact") if run.is_finished else None
     overrides = f"name={name}-2 model.source=artifact:{artifact}"
     return artifact and f"`{overrides}` continues training from its result; {RESTART_HINT}"

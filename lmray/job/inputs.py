@@ -31,6 +31,7 @@ from lmray.job.pipeline import Export, Promotion
 from lmray.job.sweep import SweepJob
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import join_some
 from lmray.store.runs.storage import pull_run_folder
@@ -311,7 +312,7 @@ def check_unchanged(
         DataError, ArtifactError: See `identify_inputs`.
     """
     recorded = read_inputs(folder)
-    is_finished = (folder / "result.json").is_file()
+    is_finished = RunFolder(folder).is_finished
     compared = []
     for one in inputs:
         if is_finished and recorded is None and not one.is_planned:
@@ -339,7 +340,7 @@ def find_kept_versions(job: Job, folder: Path | None = None) -> dict[str, str]:
     if not moving:
         return {}
     folder = folder or pull_run_folder(job)
-    if (folder / "result.json").is_file():
+    if RunFolder(folder).is_finished:
         return {}
 
     recorded = _read_planned_versions(folder) | (read_inputs(folder) or {})
@@ -365,7 +366,7 @@ def pin_current_versions(job: AnyJob) -> AnyJob:
 
 def _read_planned_versions(folder: Path) -> dict[str, Identity]:
     """The versions in the plan of a run, for a run that has recorded no inputs, as batch inference does not."""
-    path = folder / "plan.json"
+    path = folder / RunFolder.PLAN
     plan = read_json(path, hint=RESTART_HINT) if path.is_file() else None
     if not isinstance(plan, dict) or not {"fields", "model"} <= plan.keys():
         return {}

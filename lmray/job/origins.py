@@ -19,7 +19,7 @@ from lmray.data.spec import DataSource
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.models.saved import is_saved_folder
 from lmray.store.artifacts.artifact import KINDS, Artifacts
-from lmray.store.storage.files import read_json
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.store import open_store
 
 
@@ -85,8 +85,8 @@ def list_origins(target: str, storage: str | None = None) -> list[dict[str, Any]
     """What `target` records of its training data; for a merged or exported model, what its parents record."""
     folder = Path(target).expanduser()
     if is_saved_folder(folder):
-        path = folder.resolve().with_name("result.json")
-        result = read_json(path, hint="add `--mapping`") if folder.name in KINDS and path.is_file() else {}
+        run = RunFolder(folder.resolve().parent)
+        result = run.read_result(hint="add `--mapping`") if folder.name in KINDS and run.is_finished else {}
         return [result.get("details", {}).get("origin", {})]
     with suppress(ArtifactError):  # a parent may have been removed
         artifact = Artifacts(open_store(storage)).find(target)

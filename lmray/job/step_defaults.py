@@ -13,6 +13,7 @@ from contextlib import suppress
 from lmray.errors import ConfigError
 from lmray.job.base import EvaluateArgs, Job
 from lmray.job.graph import TRAINING_KINDS, Tree, artifact_of, find_dependencies, find_references, kind_of
+from lmray.store.run_folder import RunFolder
 
 CHOSEN_TASKS = ("loss", "decision", "json_match", "accuracy", "macro_f1", "exact_match", "rouge", "retrieval")
 """The tasks that a plan may choose."""
@@ -24,7 +25,7 @@ _INHERITED = re.compile(r"\$\{steps\.([^.]+)\.run\}/job\.yaml")
 
 def make_inherited_data(training: str) -> Tree:
     """The section `data` that stands for the data of the step `training`. It refers to that step's stored job."""
-    return {"train": [{"source": f"${{steps.{training}.run}}/job.yaml"}]}
+    return {"train": [{"source": f"${{steps.{training}.run}}/{RunFolder.JOB}"}]}
 
 
 def get_data_step(job: Job) -> str | None:

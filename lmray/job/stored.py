@@ -22,6 +22,7 @@ from lmray.config.plugins import DIGEST_KEY, find_plugins
 from lmray.config.tree import get_value, remove_value
 from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.job.base import Job
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import write_atomic
 from lmray.store.upgrade.formats import with_format
@@ -30,7 +31,6 @@ from lmray.store.upgrade.jobs import WRITTEN_KEY, upgrade_job
 AnyConfig = TypeVar("AnyConfig", bound=Config)
 AnyJob = TypeVar("AnyJob", bound=Job)
 
-JOB_FILE = "job.yaml"
 NEVER_KEPT = ("storage", "resources", "max_concurrent_trials", "trust_remote_code")
 """A run resumes on other hardware, and only the user's own job can allow a model's code to run."""
 
@@ -107,7 +107,7 @@ def parse_stored_job(content: bytes | str, where: str) -> StoredJob:
 
 def read_stored_job(folder: Path) -> StoredJob | None:
     """Returns the job of the run in `folder`, if it has one. Raises like `parse_stored_job`."""
-    path = folder / JOB_FILE
+    path = folder / RunFolder.JOB
     return parse_stored_job(path.read_bytes(), str(path)) if path.is_file() else None
 
 
@@ -117,7 +117,7 @@ def write_stored_job(folder: Path, job: Job, *, resumes: bool = True) -> None:
     if resumes:
         with suppress(ArtifactError):  # the corrupt file is replaced
             earlier = read_stored_job(folder)
-    write_atomic(folder / JOB_FILE, StoredJob.from_job(job, earlier).to_yaml())
+    write_atomic(folder / RunFolder.JOB, StoredJob.from_job(job, earlier).to_yaml())
 
 
 def keep_chosen_values(job: AnyConfig, stored: StoredJob | None) -> AnyConfig:

@@ -22,6 +22,7 @@ from filelock import FileLock
 
 from lmray.errors import ArtifactError, ConfigError, DataError, RunChangedError
 from lmray.scheduling.queue import ResourceRequest
+from lmray.store.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from lmray.config import Config
@@ -400,8 +401,8 @@ def find_remaining_request(job: Job) -> ResourceRequest | None:
     if has_finished(job):
         return ResourceRequest()
 
-    plan = _read_run_file(job, "plan.json")
-    if plan is None or (_read_run_file(job, "trained.json") is None and _read_result(job) is None):
+    plan = _read_run_file(job, RunFolder.PLAN)
+    if plan is None or (_read_run_file(job, RunFolder.TRAINED) is None and _read_result(job) is None):
         return None
     return narrow_to_ending(job, json.loads(plan).get("loading", "whole")).request_resources()
 
@@ -419,7 +420,7 @@ def _may_retrain(job: TrainJob) -> bool:
     from lmray.train.planning.prepare import prepare_training
 
     folder = pull_run_folder(job)
-    if not (folder / "plan.json").is_file():
+    if not (folder / RunFolder.PLAN).is_file():
         return False
 
     try:
@@ -441,7 +442,7 @@ def has_finished(job: Job) -> bool:
     from lmray.job import TrainJob
     from lmray.job.ending import EVALUATE_PREFIX, has_same_evaluation, has_same_output
     from lmray.job.inputs import list_inputs
-    from lmray.job.stored import JOB_FILE, keep_chosen_values, parse_stored_job
+    from lmray.job.stored import keep_chosen_values, parse_stored_job
     from lmray.store.upgrade.plans import upgrade_plan
 
     if not isinstance(job, TrainJob):
@@ -449,8 +450,8 @@ def has_finished(job: Job) -> bool:
     result = _read_result(job)
     if result is None:
         return False
-    content = _read_run_file(job, JOB_FILE)
-    stored_job = parse_stored_job(content, f"runs/{job.name}/{JOB_FILE}") if content else None
+    content = _read_run_file(job, RunFolder.JOB)
+    stored_job = parse_stored_job(content, f"runs/{job.name}/{RunFolder.JOB}") if content else None
     job = keep_chosen_values(job, stored_job)
 
     # The ending is repeated if a task's file or its judge has changed, which only the driver finds out.
@@ -461,15 +462,15 @@ def has_finished(job: Job) -> bool:
 
     if not has_same_output(job, json.loads(result), stored_job.values if stored_job else None):
         return False
-    plan = _read_run_file(job, "plan.json")
+    plan = _read_run_file(job, RunFolder.PLAN)
     if plan is None:
         return True
-    fields = upgrade_plan(json.loads(plan), f"runs/{job.name}/plan.json")["fields"]
+    fields = upgrade_plan(json.loads(plan), f"runs/{job.name}/{RunFolder.PLAN}")["fields"]
     return has_same_evaluation(job, fields, may_move=False)
 
 
 def _read_result(job: Job) -> bytes | None:
-    return _read_run_file(job, "result.json")
+    return _read_run_file(job, RunFolder.RESULT)
 
 
 def _read_run_file(job: Job, name: str) -> bytes | None:

@@ -12,11 +12,11 @@ from lmray.job.stored import read_stored_job
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.store.audit.log import get_default_actor
 from lmray.store.audit.owners import is_colleague
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT, is_run_conflict
 from lmray.store.runs.changes import describe_rows, join_some
 from lmray.store.runs.kind import check_same_kind
 from lmray.store.runs.owner import read_owners
-from lmray.store.runs.results import RESULT
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import open_store
@@ -29,7 +29,7 @@ PREPARED_SECTIONS = ("model", "data", "method", "adapter")
 
 def has_finished_run(job: Job) -> bool:
     """Whether `job` has the name of a finished run, and is of a kind that retrains. The caller has pulled that run."""
-    return job.kind in RETRAINED_KINDS and (open_run_storage(job).folder / RESULT).is_file()
+    return job.kind in RETRAINED_KINDS and RunFolder(open_run_storage(job).folder).is_finished
 
 
 @contextmanager
@@ -60,7 +60,7 @@ def _list_changes_if_unsuited(job: TrainJob) -> list[str]:
 
     folder = open_run_storage(job).folder
     stored = read_stored_job(folder)
-    if stored is None or not (folder / "plan.json").is_file():
+    if stored is None or not (folder / RunFolder.PLAN).is_file():
         return []
 
     resumed = resume_job(job, folder)
@@ -73,7 +73,7 @@ def _list_changes_if_unsuited(job: TrainJob) -> list[str]:
     examples = prepare_training(choose_values(job)).examples
     changes = [f"{key} changed" for key in list_changes(stored.values, resumed) if key.startswith(PREPARED_SECTIONS)]
     if not examples.samples:
-        plan = read_json(folder / "plan.json", hint=RESTART_HINT)
+        plan = read_json(folder / RunFolder.PLAN, hint=RESTART_HINT)
         changes += describe_rows(plan["data"].get("formats", ()), examples.formats)
     if not changes and isinstance(unsuited, DataError):  # a row was edited, and may have outgrown `max_length`
         changes.append(f"{unsuited.where} {unsuited.found}")

@@ -16,14 +16,15 @@ from lmray.launcher.job_files import MAX_CONCURRENT_COPIES, find_inputs
 from lmray.launcher.records import list_record_keys, read_records
 from lmray.launcher.state import JobRecord
 from lmray.store.metrics.progress_state import ProgressCallback
-from lmray.store.runs.event_segments import EVENTS, get_file_name, read_event_log
+from lmray.store.run_folder import RunFolder
+from lmray.store.runs.event_segments import get_file_name, read_event_log
 from lmray.store.runs.layout import UPLOAD_FOLDER
 from lmray.store.runs.listing import RUNS_FOLDER, find_run
 from lmray.store.storage.files import sha256_file, write_atomic
 from lmray.store.storage.parcel import join_inside
 from lmray.store.storage.store import Store
 
-JOB_FILES = ("best.yaml", "job.yaml")
+JOB_FILES = ("best.yaml", RunFolder.JOB)
 CLOCK_SKEW_S = 60.0
 MAX_LISTED = 40
 logger = get_logger(__name__)
@@ -132,7 +133,7 @@ def copy_files(store: Store, files: Mapping[str, StoredFile], folder: Path, prog
     def copy(name: str, file: StoredFile) -> None:
         path = join_inside(folder, name)
         where = f"{store.location}/{file.key}"
-        if posixpath.basename(file.key) == EVENTS:
+        if posixpath.basename(file.key) == RunFolder.EVENTS:
             write_atomic(path, read_event_log(store, posixpath.dirname(file.key)))
         elif not store.fetch(file.key, path):
             raise ArtifactError(where, "was removed during the download", hint="run the command again")

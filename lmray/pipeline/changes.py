@@ -37,6 +37,7 @@ from lmray.pipeline.resolve import PLACEMENT, compute_step_key
 from lmray.programs import JobRunner
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.stages import StageLog
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import is_run_conflict
 from lmray.store.runs.storage import open_run_storage, pull_run_folder
 from lmray.store.storage.retry import Retry
@@ -181,7 +182,7 @@ class ChangeDetector:
             return inferred
         downloads = [one for one in inputs if one.category == "data" and re.match(r"hf:|.+://", one.source)]
         is_covered = not downloads and not _has_newer_files(inputs, earlier.began)
-        if earlier.state != SUCCEEDED or not (pull_run_folder(config) / "result.json").is_file():
+        if earlier.state != SUCCEEDED or not RunFolder(pull_run_folder(config)).is_finished:
             return inferred if is_covered else None
 
         job = config.changed(pins) if pins else config

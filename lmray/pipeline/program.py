@@ -46,16 +46,15 @@ from lmray.store.metrics.page import (
     render_preformatted,
     render_table,
 )
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.changes import join_some
 from lmray.store.runs.owner import write_owner_if_new
-from lmray.store.runs.results import write_result
 from lmray.store.storage.files import write_atomic
 
 logger = get_logger(__name__)
 
 POLL_INTERVAL_S = 0.2
-RESULT = "result.json"
-REPORTS = ("report.html", "comparison.html", "sweep.png")
+REPORTS = (RunFolder.REPORT, RunFolder.COMPARISON, "sweep.png")
 """The report files of the different job kinds."""
 SHOWN_PREFIXES = ("eval.", "generate.", "synthesize.", "train.loss")
 """Prefixes of the metrics shown here; a run's own report has all."""
@@ -115,7 +114,8 @@ class _Pipeline:
         complete = {name for name, record in self._earlier.items() if record.state == SUCCEEDED}
         check_gates(self._job, self._tree, [name for name in self._order if name not in complete])
         write_owner_if_new(self._ctx.folder)
-        (self._ctx.folder / RESULT).unlink(missing_ok=True)  # lists and reports would take it for this attempt's
+        # Lists and reports would take an earlier result for this attempt's.
+        (self._ctx.folder / RunFolder.RESULT).unlink(missing_ok=True)
         write_stored_job(self._ctx.folder, self._job)
         with ThreadPoolExecutor(self._job.max_concurrent_steps, thread_name_prefix="lmray-step") as threads:
             while self._start_ready_steps(threads):
@@ -282,8 +282,8 @@ class _Pipeline:
             status = "already-done"
         result = Result(status, str(self._ctx.folder), artifact, metrics, seconds, details)
         write_report(self._ctx.folder, self._job, steps)
-        write_result(self._ctx.folder, result.to_json())
-        self._executor.log(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/report.html")
+        RunFolder(self._ctx.folder).write_result(result.to_json())
+        self._executor.log(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/{RunFolder.REPORT}")
         return result
 
 
@@ -292,7 +292,7 @@ def _read_intervals(record: StepRecord) -> Mapping[str, Any]:
     if "run" not in record.gives:
         return {}
     try:
-        result = json.loads(Path(record.gives["run"], RESULT).read_bytes())
+        result = json.loads(Path(record.gives["run"], RunFolder.RESULT).read_bytes())
     except (OSError, ValueError):  # the summary then shows the scores without intervals
         return {}
 
@@ -308,7 +308,7 @@ def _read_intervals(record: StepRecord) -> Mapping[str, Any]:
 def _was_interrupted(folder: Path) -> bool:
     """Whether the last attempt of the pipeline in `folder` was stopped or killed."""
     try:
-        return json.loads((folder / RESULT).read_bytes())["status"] == STOPPED
+        return json.loads((folder / RunFolder.RESULT).read_bytes())["status"] == STOPPED
     except (FileNotFoundError, ValueError):  # this attempt replaces the file
         return True
 
@@ -327,7 +327,7 @@ def write_report(folder: Path, job: PipelineJob, records: Mapping[str, StepRecor
         render_heading("Order"),
         render_preformatted("\n".join(format_graph(job))),
     ]
-    write_atomic(folder / "report.html", render_page(job.name, body))
+    write_atomic(folder / RunFolder.REPORT, render_page(job.name, body))
 
 
 def _link(folder: Path, record: StepRecord) -> str | None:

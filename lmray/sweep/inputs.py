@@ -22,14 +22,14 @@ from lmray.job.inputs import (
     read_inputs,
     write_inputs,
 )
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import run_folder
-from lmray.sweep.record import RESULT_FILE, Trial
+from lmray.sweep.record import Trial
 from lmray.sweep.trial_jobs import make_trial_job, produces_any, resolve_trial_job
 from lmray.train.planning.prepare import UNKNOWN, prepare_training
-from lmray.train.record import PLAN
 from lmray.train.sweep_planning.measures import describe_measure, find_difference
 from lmray.train.validation.digests import read_validation_digests
 
@@ -41,9 +41,9 @@ MAX_CHECKED = 8
 
 def read_input_digests(run: Path) -> dict[str, str] | None:
     """The digests of the `model`, the `data` and the `teacher` in a trial's plan. None if the trial has no plan yet."""
-    if not (run / PLAN).is_file():
+    if not (run / RunFolder.PLAN).is_file():
         return None
-    plan = read_json(run / PLAN, hint=RESTART_HINT)
+    plan = read_json(run / RunFolder.PLAN, hint=RESTART_HINT)
     teacher = plan["model"].get("teacher", {}).get("digest", "")
     return {"model": plan["model"]["digest"], "data": plan["data"]["digest"], "teacher": teacher}
 
@@ -64,7 +64,7 @@ def select_planned(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> li
     """For each of the latest `MAX_CHECKED` combinations of model and data, the latest trial that has a plan."""
     latest = dict[str, Trial]()
     for trial in reversed(trials):
-        if (folder / "trials" / trial.id / PLAN).is_file():
+        if (folder / "trials" / trial.id / RunFolder.PLAN).is_file():
             latest.setdefault(name_inputs(resolve_trial_job(sweep, trial.values)), trial)
     return list(latest.values())[:MAX_CHECKED]
 
@@ -81,7 +81,7 @@ def check_same_inputs(sweep: SweepJob, job: TrainJob, run: Path) -> None:
     try:
         prepared = prepare_training(job)
     except (ArtifactError, DataError) as error:
-        if (folder / RESULT_FILE).is_file() and UNKNOWN_LABEL not in str(error):
+        if RunFolder(folder).is_finished and UNKNOWN_LABEL not in str(error):
             _check_unreadable(sweep, error)
         raise
     teacher = prepared.teacher.digest if prepared.teacher else ""
@@ -163,14 +163,14 @@ def explain_other_sources(stored: SweepJob, sweep: SweepJob, folder: Path, other
     """
     examples = prepare_training(sweep.job).examples
     changes = list(describe_fields(dump(stored.job.data), dump(sweep.job.data), "job.data"))
-    plan = min(folder.glob(f"trials/*/{PLAN}"), default=None)
+    plan = min(folder.glob(f"trials/*/{RunFolder.PLAN}"), default=None)
     if plan is not None and not examples.samples:
         changes = describe_rows(_read_formats(plan.parent), examples.formats) + changes
     return _make_data_error(sweep, [*changes, *(f"{key} changed" for key in others)])
 
 
 def _read_formats(run: Path) -> Sequence[str]:
-    return read_json(run / PLAN, hint=RESTART_HINT)["data"].get("formats", ())
+    return read_json(run / RunFolder.PLAN, hint=RESTART_HINT)["data"].get("formats", ())
 
 
 def _make_data_error(sweep: SweepJob, changes: Sequence[str]) -> RunChangedError:

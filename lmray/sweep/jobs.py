@@ -11,13 +11,14 @@ from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.changes import check_same, differs_only_in_sources, list_changes
 from lmray.job.space import check_space, value_of
-from lmray.job.stored import JOB_FILE, load_stored_job
+from lmray.job.stored import load_stored_job
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, check_one_store
 from lmray.scheduling.resources.spec import ONE_WORKER
 from lmray.store.artifacts.artifact import UNQUANTIZED
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.storage import make_run_storage
 from lmray.store.storage.store import open_store
-from lmray.sweep.record import RESULT_FILE, Trial, read_trials
+from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.trial_jobs import (
     apply_values,
     get_train_job,
@@ -71,7 +72,7 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
         trials = read_trials(folder)
 
     # A finished sweep is only looked up. Today's checks might refuse it, and its model or data may be gone.
-    if stored is not None and (folder / RESULT_FILE).is_file() and _asks_the_same(stored, sweep):
+    if stored is not None and RunFolder(folder).is_finished and _asks_the_same(stored, sweep):
         try:
             _check_inputs(sweep, folder, trials)
         except (ArtifactError, DataError) as error:
@@ -140,7 +141,7 @@ def is_pruned_after_tuning(sweep: SweepJob, trial: Trial) -> bool:
 
 def read_sweep(folder: Path) -> SweepJob | None:
     """The sweep stored in `folder`, if any. Raises ConfigError if its file is corrupt."""
-    return load_stored_job(SweepJob, folder / JOB_FILE)
+    return load_stored_job(SweepJob, folder / RunFolder.JOB)
 
 
 def get_timed_metrics(sweep: SweepJob) -> set[str]:

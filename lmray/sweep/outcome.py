@@ -23,6 +23,7 @@ from lmray.job import SweepJob, TrainJob
 from lmray.job.stored import StoredJob
 from lmray.job.sweep import RATE_KEY
 from lmray.store.metrics.plots import set_fonts
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.layout import UPLOAD_FOLDER
 from lmray.store.storage.files import keep_if_edited, replace_folder, sha256_file, write_atomic, write_json
 from lmray.store.storage.sheets import escape_formula
@@ -79,7 +80,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     write_json(folder / "sweep.json", with_format(redact_urls(content)))
     write_atomic(folder / "trials.csv", format_csv(job, trials))
     plot_sweep(folder / "sweep.png", job, trials)
-    write_report(folder / "report.html", job, trials, is_over=status == "succeeded")
+    write_report(folder / RunFolder.REPORT, job, trials, is_over=status == "succeeded")
 
 
 def _read_best_digest(folder: Path) -> str | None:

@@ -15,17 +15,17 @@ from lmray.evaluate.scores import SCORES_FILE
 from lmray.job import SweepJob
 from lmray.models.registration import NOT_COMPARED, Verification, register_model
 from lmray.store.artifacts.artifact import Artifact, Artifacts
-from lmray.store.runs.event_segments import EVENTS, combine_stamps, read_event_log
+from lmray.store.run_folder import RunFolder
+from lmray.store.runs.event_segments import combine_stamps, read_event_log
 from lmray.store.runs.index import flatten, select_finite
 from lmray.store.runs.listing import RUNS_FOLDER
-from lmray.store.runs.results import read_result
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.store import MAX_CONCURRENT_READS, Store
 from lmray.sweep.answer import describe_answer, describe_recorded_answer
 from lmray.sweep.formatting import format_value, list_shown_keys, list_shown_metrics
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best, rank_trials
-from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
+from lmray.sweep.record import ERROR_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
 from lmray.sweep.summary import summarize_sweep
 from lmray.sweep.uncertainty import compare_trials, get_margin
 from lmray.sweep.weights import (
@@ -38,13 +38,12 @@ from lmray.sweep.weights import (
 )
 from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS, VALIDATION
 
-JOB_FILE = "job.yaml"
 OUTCOME_FILES = (
-    *(RESULT_FILE, STOPPED_FILE, ERROR_FILE, TIMED_METRICS_FILE),
+    *(RunFolder.RESULT, STOPPED_FILE, ERROR_FILE, TIMED_METRICS_FILE),
     *(EXAMPLE_LOSSES, EXAMPLE_METRICS, SCORES_FILE, VALIDATION),
 )
 """The files of a trial that its comparison with other trials depends on."""
-PROGRESS_FILES = (TRIAL_FILE, EVENTS, REMOVED_FILE)
+PROGRESS_FILES = (TRIAL_FILE, RunFolder.EVENTS, REMOVED_FILE)
 Stamps = Mapping[str, tuple[int | str, ...]]
 """The stamps of a sweep's files, by their paths in its folder."""
 
@@ -87,7 +86,7 @@ class SweepFollower:
             scans = list(pool.map(self._store.scan, [f"{self._prefix}/{folder}" for folder in folders]))
 
         own = self._store.scan(self._prefix).stamps
-        stamps = {name: own[name] for name in (JOB_FILE, RESULT_FILE) if name in own}
+        stamps = {name: own[name] for name in (RunFolder.JOB, RunFolder.RESULT) if name in own}
         for folder, entries in zip(folders, scans, strict=True):
             files = combine_stamps(entries.stamps)
             for name in files.keys() & {*OUTCOME_FILES, *PROGRESS_FILES}:
@@ -97,7 +96,7 @@ class SweepFollower:
     def _download_changes(self, stamps: Stamps) -> None:
         def download(path: str) -> None:
             folder, _, name = path.rpartition("/")
-            if name == EVENTS:
+            if name == RunFolder.EVENTS:
                 (self._folder / folder).mkdir(parents=True, exist_ok=True)
                 (self._folder / path).write_bytes(read_event_log(self._store, f"{self._prefix}/{folder}"))
             else:
@@ -130,9 +129,9 @@ def describe_sweep(folder: Path) -> dict[str, Any]:
 
 def _read_winner_id(folder: Path) -> str | None:
     """Returns the id of the winner that the sweep has recorded, or None if the sweep has not finished with a winner."""
-    if not (folder / RESULT_FILE).is_file():
+    if not RunFolder(folder).is_finished:
         return None
-    result = read_result(folder, hint="remove it; running the sweep writes it again")
+    result = RunFolder(folder).read_result(hint="remove it; running the sweep writes it again")
     return result.get("details", {}).get("best")
 
 
@@ -149,7 +148,7 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
         trials = sorted(trials, key=lambda trial: trial is not recorded)
         answer = describe_recorded_answer(job, trials, recorded)
 
-    is_over = (folder / RESULT_FILE).is_file()
+    is_over = RunFolder(folder).is_finished
     front = {trial.id for trial in find_pareto_front(job, trials)}
     return {
         "objectives": dict(job.objectives),

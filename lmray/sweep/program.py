@@ -34,8 +34,8 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.display import display_polled
 from lmray.store.metrics.names import ANSWER_SHARES
 from lmray.store.metrics.progress_state import EtaEstimator, ProgressState
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import write_owner_if_new
-from lmray.store.runs.results import read_result, write_result
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import open_store
@@ -51,15 +51,7 @@ from lmray.sweep.outcome import log_outcome, make_no_eligible_trial_error, write
 from lmray.sweep.overview import register_trial
 from lmray.sweep.pareto import list_results, pick_best, rank_trials
 from lmray.sweep.phases import describe_sizes, list_untried_sizes
-from lmray.sweep.record import (
-    RESULT_FILE,
-    TIMED_METRICS_FILE,
-    Trial,
-    name_repeat,
-    read_trial,
-    read_trials,
-    write_timed_metrics,
-)
+from lmray.sweep.record import TIMED_METRICS_FILE, Trial, name_repeat, read_trial, read_trials, write_timed_metrics
 from lmray.sweep.rungs import explain_no_rungs
 from lmray.sweep.sample_search import SampleThenFull, list_carried_trials
 from lmray.sweep.search import Propose, SearchState, StopReason
@@ -100,14 +92,14 @@ def read_finished_result(job: SweepJob, folder: Path) -> Result | None:
     if not _has_finished_with_same(job, folder, (*SEARCH_FIELDS, *PICK_FIELDS)):
         return None
 
-    stored = read_result(folder, hint="remove it; the same command writes it again")
+    stored = RunFolder(folder).read_result(hint="remove it; the same command writes it again")
     fields = {"details": {}, **stored, "status": "already-done"}  # empty details are not stored
     return Result(**fields).with_run_folder(folder)
 
 
 def _has_finished_with_same(job: SweepJob, folder: Path, field_names: Sequence[str]) -> bool:
     """Whether `folder` holds a finished sweep that agrees with `job` in the named fields."""
-    if not (folder / RESULT_FILE).is_file():
+    if not RunFolder(folder).is_finished:
         return False
     stored = read_sweep(folder)
     return stored is not None and all(getattr(stored, name) == getattr(job, name) for name in field_names)
@@ -140,7 +132,7 @@ def run_sweep(
     needs_trials = pick_needs_trials or not _has_finished_with_same(job, folder, SEARCH_FIELDS)
 
     # Remove the old result first. After a kill, an old result beside the new job file would mark the job as finished.
-    (folder / RESULT_FILE).unlink(missing_ok=True)
+    (folder / RunFolder.RESULT).unlink(missing_ok=True)
     write_owner_if_new(folder)
     record_sweep_inputs(job, folder)
     write_stored_job(folder, job)
@@ -312,7 +304,7 @@ def _finalize(
             details.setdefault("warnings", []).append(f"{found}; with a larger budget, the sweep continues.")
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
     if is_complete:  # this file marks the sweep as finished, so it comes last
-        write_result(folder, result.to_json())
+        RunFolder(folder).write_result(result.to_json())
     return result
 
 
@@ -374,7 +366,7 @@ def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None,
     write_curve(folder, job.name, details["curve"])
 
     result = Result("succeeded", str(folder), None, metrics, time.monotonic() - started, details)
-    write_result(folder, result.to_json())
+    RunFolder(folder).write_result(result.to_json())
     return result
 
 

@@ -16,6 +16,7 @@ from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.store.metrics.events import read_events
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import read_json, write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.trials import upgrade_timed_metrics, upgrade_trial, upgrade_trial_error, upgrade_trial_stop
@@ -25,7 +26,6 @@ TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
 FailureCause = Literal["oom", "diverged", "failed"]
 STOPPED_FILE = "stopped.json"
 ERROR_FILE = "error.json"
-RESULT_FILE = "result.json"
 TIMED_METRICS_FILE = "measured.json"
 """Metrics of a finished trial that were evaluated after all trials had ended."""
 REMOVED_FILE = "weights_removed.json"
@@ -171,9 +171,9 @@ def read_repeats(folder: Path, trial_id: str) -> tuple[Trial, ...]:
 
 
 def read_trial(folder: Path) -> Trial:
-    events = read_events(folder / "events.jsonl")
+    events = read_events(folder / RunFolder.EVENTS)
     stored = _read_trial_record(folder)
-    result = read_optional_record(folder / RESULT_FILE)
+    result = read_optional_record(folder / RunFolder.RESULT)
     error = read_optional_record(folder / ERROR_FILE, upgrade_trial_error)
     last = {name: value for event in events for name, value in event.items() if "." in name}
     stopped = None if result or error else read_optional_record(folder / STOPPED_FILE, upgrade_trial_stop)

@@ -17,6 +17,7 @@ from lmray.store.metrics.events import read_events
 from lmray.store.metrics.names import get_metric
 from lmray.store.metrics.page import Cell, number_cell
 from lmray.store.metrics.plots import extract_series, smooth
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_atomic
 from lmray.sweep.charts import (
     COLORS,
@@ -150,7 +151,7 @@ def _read_loss_curves(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> t
         return _label_with_unit(name), [trial.losses for trial in trials]
     lines: list[Mapping[int, float]] = []
     for trial in trials:
-        steps, losses = extract_series(read_events(folder / "trials" / trial.id / "events.jsonl"), "train.loss")
+        steps, losses = extract_series(read_events(folder / "trials" / trial.id / RunFolder.EVENTS), "train.loss")
         lines.append(dict(zip(steps, smooth(losses), strict=True)))
     return "train.loss, smoothed, nats/token", lines
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from lmray.job import SweepJob
 from lmray.job.sweep import QUANTIZE_KEY, STEPS_KEY
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.storage import RunStorage
 from lmray.store.storage.files import (
     MANIFEST,
@@ -23,10 +24,10 @@ from lmray.store.storage.files import (
 from lmray.store.storage.retry import Retry
 from lmray.sweep.record import REMOVED_FILE, TRIAL_FILE, Trial, read_trial, read_trials
 from lmray.sweep.trials import TrialStore
-from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS, PLAN
+from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS
 
 TRAINING_FILES = (
-    *("events.jsonl", "masks.jsonl", "attempts.json", "memory.json"),
+    *(RunFolder.EVENTS, "masks.jsonl", "attempts.json", "memory.json"),
     *(EXAMPLE_LOSSES, EXAMPLE_METRICS, "pruned", "best*"),
 )
 """The files that a run needs in order to resume, besides its checkpoint and its plan."""
@@ -42,7 +43,7 @@ def adopt_training(trials: TrialStore, trial: Trial) -> None:
     The caller must make sure that no such trial is running.
     """
     own = trials.get_storage(trial.id)
-    if QUANTIZE_KEY not in trial.values or (own.folder / PLAN).is_file():
+    if QUANTIZE_KEY not in trial.values or (own.folder / RunFolder.PLAN).is_file():
         return
     trials.pull()
     others = (read_trial(path.parent) for path in own.folder.parent.glob(f"*/{TRIAL_FILE}"))
@@ -57,7 +58,7 @@ def adopt_pruned_model(job: SweepJob, trials: TrialStore, trial: Trial) -> None:
     Does nothing if the store is a bucket, because this node would have to download the model and upload it again.
     """
     own = trials.get_storage(trial.id)
-    if job.get_phase(trial.values) != "recover" or not own.is_shared or (own.folder / PLAN).is_file():
+    if job.get_phase(trial.values) != "recover" or not own.is_shared or (own.folder / RunFolder.PLAN).is_file():
         return
     values = {**trial.values, STEPS_KEY: 0}
     finished = (other for other in read_trials(own.folder.parents[1]) if other.state == "finished")
@@ -89,4 +90,4 @@ def _copy_training(source: RunStorage, target: RunStorage) -> None:
         staging = make_temporary_path(target.folder / checkpoint.name)
         shutil.copytree(checkpoint, staging, copy_function=link_or_copy)
         target.commit(staging, json.loads((checkpoint / MANIFEST).read_bytes())["step"])
-        shutil.copyfile(source.folder / PLAN, target.folder / PLAN)
+        shutil.copyfile(source.folder / RunFolder.PLAN, target.folder / RunFolder.PLAN)

@@ -10,6 +10,7 @@ from lmray.errors import ConfigError, LmrayError
 from lmray.job import SweepJob
 from lmray.job.hyperparameters import knows_rate
 from lmray.job.space import is_varied, value_of
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.storage import make_run_storage, open_run_storage
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import open_store
@@ -22,7 +23,6 @@ from lmray.sweep.sampler import get_first_values
 from lmray.sweep.staged import RATE, find_nearest, is_numeric
 from lmray.sweep.trial_jobs import apply_values
 from lmray.sweep.trials import TrialStore
-from lmray.train.record import PLAN
 
 NUM_POINTS = 3
 
@@ -84,7 +84,7 @@ def _compute_rate_factor(
     from lmray.train.planning.schedule import count_base_parameters, describe_workload, recommend_rate
     from lmray.train.sweep_planning.space import find_usual_rate
 
-    path = folder / "trials" / trial.id / PLAN
+    path = folder / "trials" / trial.id / RunFolder.PLAN
     if not path.is_file():
         return 1.0
     try:

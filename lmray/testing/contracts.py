@@ -41,6 +41,7 @@ from lmray.models.loading.load import load_model
 from lmray.models.ops.low_rank_mean import LowRank
 from lmray.store.metrics.events import extract_metrics, read_events
 from lmray.store.metrics.names import METRICS, get_metric, is_metric
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
@@ -277,7 +278,7 @@ def check_callback(callback: Callback) -> None:
             job = tiny_job(model, data, folder / "store", name=name, callbacks=[callback], train__eval_steps=2)
             for stop_at in stops:
                 run_here(job, folder / name, stop_at=stop_at)
-            logs.append([_select_repeatable(event) for event in read_events(run_folder(job) / "events.jsonl")])
+            logs.append([_select_repeatable(event) for event in read_events(run_folder(job) / RunFolder.EVENTS)])
     hint = "hint: return its state from `state_dict`, and set `control` again in `on_train_begin`"
     assert len(logs[0]) == len(logs[1]), f"{len(logs[0])} steps, but {len(logs[1])} when resumed; {hint}"
     for whole, resumed in zip(*logs, strict=True):

@@ -12,6 +12,7 @@ from lmray.config.tree import set_value
 from lmray.context import LocalContext, Result
 from lmray.job import GenerateJob, TrainJob
 from lmray.store.metrics.events import read_events
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.store import run_folder
 from lmray.train.program import train
@@ -105,4 +106,4 @@ def run_here(job: TrainJob, scratch: Path, *, stop_at: int | None = None) -> Res
 
 def curve(job: TrainJob, name: str = "train.loss") -> list[float]:
     """The values of metric `name` that the run of `job` reported, by step."""
-    return [event[name] for event in read_events(run_folder(job) / "events.jsonl") if name in event]
+    return [event[name] for event in read_events(run_folder(job) / RunFolder.EVENTS) if name in event]

@@ -40,8 +40,8 @@ from lmray.job.stored import write_stored_job
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
 from lmray.scheduling.resources.hardware import Machine, limit_onednn_cache
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import write_owner_if_new
-from lmray.store.runs.results import read_result
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import open_store, run_folder
 from lmray.store.upgrade.formats import with_format
@@ -99,7 +99,7 @@ from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.quantization import add_quantized_loss, check_quantizer
 from lmray.train.planning.references import drop_unscorable_tasks
 from lmray.train.planning.statistics import compute_statistics
-from lmray.train.record import DATA, DIVERGED, PLAN, RESULT, TRAINED, VALIDATION
+from lmray.train.record import DATA, VALIDATION
 from lmray.train.recovery import Recovery, prepare_recovery
 from lmray.train.reference_cache import ReferenceCache
 from lmray.train.reporting.report import write_report
@@ -140,10 +140,11 @@ def read_finished_result(
 ) -> Result | None:
     """The result of the run in `folder`, with status `already-done`; None if it is not finished, or was not scored,
     quantized and registered as `job` asks, or if the rows of `prepared` are in other groups by now."""
-    path = folder / RESULT
-    if not path.is_file():
+    if not RunFolder(folder).is_finished:
         return None
-    fields = read_result(folder, hint="remove it, and the same command evaluates and saves the run's result again")
+    fields = RunFolder(folder).read_result(
+        hint="remove it, and the same command evaluates and saves the run's result again"
+    )
     if job is not None and not has_same_ending(job, fields, folder):
         return None
     if job is not None and prepared is not None and not has_same_groups(folder, job.evaluate, prepared.scored_examples):
@@ -305,7 +306,12 @@ def _fit_and_end(
         result = end_run(run, times, on_shards=on_shards, hand_over=options.hand_over)
 
         # A job with callbacks gets its record only now. Another ending needs the losses, which the result lacks.
-        if ctx.rank == 0 and not is_site and result.status == "succeeded" and not (ctx.folder / TRAINED).is_file():
+        if (
+            ctx.rank == 0
+            and not is_site
+            and result.status == "succeeded"
+            and not (ctx.folder / RunFolder.TRAINED).is_file()
+        ):
             _save_record(record, ctx)
         return result
 
@@ -369,7 +375,7 @@ def _hand_over(
     and would refuse a dataset that was overwritten during the training."""
     if on_handover is None:
         return False
-    if not (ctx.folder / TRAINED).is_file():  # a job's callbacks await the result in this process
+    if not (ctx.folder / RunFolder.TRAINED).is_file():  # a job's callbacks await the result in this process
         return False
 
     with suppress(Exception):  # whatever a reader raises, this process can still end the run
@@ -603,13 +609,13 @@ def _plan_run(
     check_quantizer(job, prepared)
     check_remote_judges(job, prepared, ctx.folder, is_trained=is_trained(job, ctx.folder))
 
-    if (ctx.folder / RESULT).is_file():
+    if RunFolder(ctx.folder).is_finished:
         reopen = partial(_reopen_run, job, final_plan, ctx.folder)
         ctx.retry(f"writing to {ctx.folder}", reopen, hint=get_resume_hint(ctx))
         ctx.flush()  # beside the new plan in a bucket, the old result would pass for this job's result
 
     write = partial(_init_run_folder, job, final_plan, prepared, ctx.folder)
-    ctx.retry(f"writing {ctx.folder}/plan.json", write, hint=get_resume_hint(ctx))
+    ctx.retry(f"writing {ctx.folder}/{RunFolder.PLAN}", write, hint=get_resume_hint(ctx))
     return final_plan
 
 
@@ -637,8 +643,8 @@ def _choose_recomputation(job: TrainJob, plan: TrainPlan, ctx: RunContext) -> Tr
 
 
 def _rewrite_plan(plan: TrainPlan, ctx: RunContext) -> None:
-    write = partial(write_json, ctx.folder / PLAN, with_format(plan.to_json()))
-    ctx.retry(f"writing {ctx.folder / PLAN}", write, hint=get_resume_hint(ctx))
+    write = partial(write_json, ctx.folder / RunFolder.PLAN, with_format(plan.to_json()))
+    ctx.retry(f"writing {ctx.folder / RunFolder.PLAN}", write, hint=get_resume_hint(ctx))
 
 
 def _check_workers(job: TrainJob, ctx: RunContext) -> None:
@@ -695,15 +701,15 @@ def _reopen_run(job: TrainJob, plan: TrainPlan, folder: Path) -> None:
 
 
 def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, folder: Path) -> None:
-    (folder / DIVERGED).unlink(missing_ok=True)  # left by an earlier attempt
+    (folder / RunFolder.DIVERGED).unlink(missing_ok=True)  # left by an earlier attempt
     if not is_trained(job, folder):  # the record's model is gone, and is saved again from the last checkpoint
-        (folder / TRAINED).unlink(missing_ok=True)
+        (folder / RunFolder.TRAINED).unlink(missing_ok=True)
     archive_stack_dumps(folder)
 
     if not has_same_ending_inputs(job, folder):  # the key of a cache has only the paths of a task's files
         clear_result_cache(folder)
     record_run_inputs(job, folder)
-    write_json(folder / PLAN, with_format(plan.to_json()))
+    write_json(folder / RunFolder.PLAN, with_format(plan.to_json()))
     write_json(folder / DATA, with_format(redact_urls(compute_statistics(prepared))))
     if prepared.eval_sequences:
         write_json(folder / VALIDATION, hash_validation(prepared).to_json())

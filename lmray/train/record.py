@@ -13,6 +13,7 @@ from lmray.context import Result
 from lmray.errors import ArtifactError
 from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.store.metrics.events import Attempt, extract_metrics, read_attempts, read_events
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_atomic
 from lmray.store.upgrade.plans import upgrade_plan
 from lmray.store.upgrade.run_files import upgrade_record
@@ -22,19 +23,13 @@ if TYPE_CHECKING:
     from lmray.models.call import Decoding
     from lmray.train.planning.plan import TrainPlan
 
-RESULT = "result.json"
 RESULT_DIGESTS = "result_digests.json"
 """In a bucket, the digests of a result that was not registered, so that a sweep can register it without a download."""
-TRAINED = "trained.json"
-"""Marks that the last step is taken and the model is saved; see `lmray.train.ending.finished`."""
 FROZEN = "frozen"
 """The folder of the result, if that is the frozen embedder; see `lmray.train.ending.frozen_embedder`."""
-PLAN = "plan.json"
-JOB = "job.yaml"
 DATA = "data.json"
 VALIDATION = "validation.json"
 """Digests of the validation set; see `lmray.train.validation.digests`."""
-DIVERGED = "diverged.json"
 MEMORY = "memory.json"
 EXAMPLE_LOSSES = "losses.json"
 """The summed validation loss and the tokens of each example, at the step whose weights are the result."""
@@ -110,19 +105,19 @@ def read_record(folder: Path) -> RunRecord:
     from lmray.train.planning.plan import TrainPlan
 
     try:
-        stored = upgrade_plan(json.loads((folder / PLAN).read_bytes()), str(folder / PLAN))
+        stored = upgrade_plan(json.loads((folder / RunFolder.PLAN).read_bytes()), str(folder / RunFolder.PLAN))
         plan = TrainPlan.from_json(redact_urls(stored))
-        result = read_optional_record(folder / RESULT)
+        result = read_optional_record(folder / RunFolder.RESULT)
         return RunRecord(
             folder=folder,
             plan=plan,
-            job=redact_urls((folder / JOB).read_text(encoding="utf-8")),
-            events=read_events(folder / "events.jsonl"),
+            job=redact_urls((folder / RunFolder.JOB).read_text(encoding="utf-8")),
+            events=read_events(folder / RunFolder.EVENTS),
             attempts=read_attempts(folder),
             result=Result(**result) if result else None,
             completions=read_completions(folder),
             data=redact_urls(read_optional_record(folder / DATA)) or {},
-            diverged=redact_urls(read_optional_record(folder / DIVERGED)),
+            diverged=redact_urls(read_optional_record(folder / RunFolder.DIVERGED)),
             memory=read_optional_record(folder / MEMORY),
             rollouts=_read_last_rollouts(folder / ROUNDS),
         )

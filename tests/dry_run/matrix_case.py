@@ -10,12 +10,12 @@ from typing import Any
 from safetensors import safe_open
 
 from lmray.errors import LmrayError
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.checkpoints import list_names
 from lmray.store.storage.files import read_json
 from lmray.train import program
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.record import RESULT
 from tests.dry_run.fake_gpu import select_gpu
 from tests.dry_run.formulas import HIDDEN
 from tests.dry_run.gpus import GPUS
@@ -59,7 +59,7 @@ def run_case(case: Case, meter: Meter, folder: Path) -> dict[str, Any]:
 
     report = run_job(job, plan, prepared, meter, folder, stops=False, num_decode_steps=1)
     run = folder / "run"
-    result = read_json(run / RESULT, hint="")
+    result = read_json(run / RunFolder.RESULT, hint="")
     return report | {
         "planned_tensor_bytes": count_planned_tensor_bytes(report["plan"]["memory_bytes"]),
         "checkpoints": list_names(run),

@@ -29,11 +29,11 @@ from lmray.launcher.job_files import list_input_keys, restore_job_files
 from lmray.launcher.records import list_record_keys, read_records
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.metrics.names import CUT_OFF
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.store import Store
 from lmray.store.upgrade.scoring import explain_other_rows
 from lmray.train.planning.prepare import read_job_examples
 from lmray.train.planning.references import select_references, select_scored
-from lmray.train.record import JOB, RESULT
 
 ANSWERS = completions_path(Path(), "tuned").name
 TASKS_ALLOWED = "a version with a task that scores its answers, such as `accuracy`, `decision`, `json_match` or `rouge`"
@@ -65,7 +65,7 @@ def find_scored_run(store: Store, version: Artifact) -> ScoredRun:
     unreadable = []
     for place in _list_run_folders(store):
         try:
-            result = json.loads(store.get(f"{place}/{RESULT}") or b"{}")
+            result = json.loads(store.get(f"{place}/{RunFolder.RESULT}") or b"{}")
         except (ValueError, PermissionError):  # a colleague's run must not stop the search
             unreadable.append(place)
             continue
@@ -154,7 +154,7 @@ def _read_answers(store: Store, run: ScoredRun) -> list[CompletionRecord]:
 
 def _read_job(store: Store, run: ScoredRun) -> TrainJob:
     """Imports no plug-in, since a colleague may have written the file."""
-    where = f"{run.place}/{JOB}"
+    where = f"{run.place}/{RunFolder.JOB}"
     try:
         stored = parse_stored_job(store.get(where) or b"", where)
     except ArtifactError as error:

@@ -1,4 +1,8 @@
-"""Examples on disk: their rows as JSON lines plus a small index. Loaded lazily, so a dataset may exceed memory."""
+"""Examples on disk: their rows as JSON lines plus a small index. Loaded lazily, so a dataset may exceed memory.
+
+A row is mapped again whenever it is read. An example has its row's columns beside its messages, so it would take twice
+the space, and longer to parse than the row takes to map.
+"""
 
 from __future__ import annotations
 

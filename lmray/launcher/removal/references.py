@@ -28,11 +28,12 @@ from lmray.store.artifacts import leases
 from lmray.store.artifacts.artifact import Artifact, decode_version, name_unquantized
 from lmray.store.artifacts.registrations import decode_registrations, registrations_key
 from lmray.store.artifacts.stages import STAGES, StageLog, list_earlier_versions
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import RUNS_FOLDER, parse_file
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.snapshots import find_snapshots
 
-REFERENCING_FILES = ("result.json", "plan.json", "job.yaml")
+REFERENCING_FILES = (RunFolder.RESULT, RunFolder.PLAN, RunFolder.JOB)
 """Files of a run that may reference artifacts."""
 STEPS = "/steps/"
 """Subfolder of a pipeline run with its step records, which may reference artifacts too."""
@@ -151,7 +152,7 @@ class References:
 
         A snapshot stays if it is named by a run, by a job that may yet run, or by the job that made a deployed version.
         """
-        keys = [key for key in self._run_stamps if key.rpartition("/")[2] in ("job.yaml", "plan.json")]
+        keys = [key for key in self._run_stamps if key.rpartition("/")[2] in (RunFolder.JOB, RunFolder.PLAN)]
         contents = self._reader.read_listed(keys)
         makers = self._list_makers(self._list_deployed())
         contents |= self._reader.read(f"{job_files.get_files_prefix(job)}/{job_files.JOB_FILE}" for job in makers)
@@ -387,7 +388,9 @@ class References:
             # A run that was killed after it registered a version is linked to that version only by its run key. The
             # same training has the same key under any name, so the artifact's name must match too.
             if unnamed := made[run] - refs:
-                outputs = _list_outputs(parse_file("job.yaml", documents.get(f"{RUNS_FOLDER}/{run}/job.yaml", b"")))
+                outputs = _list_outputs(
+                    parse_file(RunFolder.JOB, documents.get(f"{RUNS_FOLDER}/{run}/{RunFolder.JOB}", b""))
+                )
                 refs.update(ref for ref in unnamed if not outputs or self.versions[ref].name in outputs)
             yield from ((run, self.versions[ref]) for ref in refs)
 
@@ -444,8 +447,8 @@ class References:
     def _folder_users(self) -> list[tuple[str, Reference]]:
         """The paths below `runs/` that open jobs and unfinished runs read."""
         work = list(self._open_work)
-        keys = [key for key in self._run_stamps if key.split("/")[2:] == ["job.yaml"]]
-        unfinished = [key for key in keys if f"{key.rpartition('/')[0]}/result.json" not in self._run_stamps]
+        keys = [key for key in self._run_stamps if key.split("/")[2:] == [RunFolder.JOB]]
+        unfinished = [key for key in keys if f"{key.rpartition('/')[0]}/{RunFolder.RESULT}" not in self._run_stamps]
         for key, content in self._reader.read_listed(unfinished).items():
             work.append((_refer_from_run(key.split("/")[1]), self._reader.parse(key, content)))
         return [(path, reference) for reference, document in work for path in self._find_run_paths(document)]
@@ -459,7 +462,7 @@ class References:
             reference = Reference("artifact", version.ref, reason, f"lmray artifacts remove {version.ref}")
             users += [(path, reference) for path in self._find_base_paths(version)]
 
-        plans = [key for key in self._run_stamps if key.endswith("/plan.json")]
+        plans = [key for key in self._run_stamps if key.endswith(f"/{RunFolder.PLAN}")]
         plans = [key for key in plans if f"{key.rpartition('/')[0]}/adapter/adapter_config.json" in self._run_stamps]
         for key, content in self._reader.read_listed(plans).items():
             model = self._reader.parse(key, content).get("model")
@@ -475,7 +478,7 @@ class References:
         archive = _ARCHIVE.fullmatch(folder)
         if archive is None:
             return
-        result = self._store.stamp(f"{archive['name']}/result.json")
+        result = self._store.stamp(f"{archive['name']}/{RunFolder.RESULT}")
         for path, reference in self._base_users:
             if reference.kind != "artifact" or not _is_within(path, archive["name"]):
                 continue

@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import cast
 
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.layout import list_foreign_files
 from lmray.store.runs.listing import LOCKS, RUNS_FOLDER, remove_run
 from lmray.store.runs.mirror import Bucket
@@ -49,11 +50,11 @@ def remove_own_files(store: Store, name: str) -> None:
 def _rank_for_removal(path: str) -> int:
     """Returns a sort key for the order in which a run's files are removed. An interrupted removal must leave a run that
     does not look finished, and that can be removed again."""
-    if path == "result.json":
+    if path == RunFolder.RESULT:
         return 0
     if path in LOCKS:
         return 3
-    return 2 if path == "job.yaml" or path.startswith(("steps/", "sites/")) else 1
+    return 2 if path == RunFolder.JOB or path.startswith(("steps/", "sites/")) else 1
 
 
 def _list_files(store: Store, prefix: str) -> set[str]:

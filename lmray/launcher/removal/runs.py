@@ -11,10 +11,20 @@ from lmray.errors import ArtifactError
 from lmray.launcher.removal.reader import StoreReader, explain_read_errors
 from lmray.launcher.removal.references import Reference, References, has_full_model, refuse_if_referenced
 from lmray.launcher.state import JobRecord
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import LOCKS, RUNS_FOLDER
 from lmray.store.storage.store import Store
 
-RUN_FILES = (*LOCKS, "job.yaml", "plan.json", "result.json", "events.jsonl", "checkpoint-0", "trials", "steps")
+RUN_FILES = (
+    *LOCKS,
+    RunFolder.JOB,
+    RunFolder.PLAN,
+    RunFolder.RESULT,
+    RunFolder.EVENTS,
+    "checkpoint-0",
+    "trials",
+    "steps",
+)
 """A folder counts as a run if the name of an entry starts with one of these. Other tools write below `runs/` too."""
 logger = get_logger(__name__)
 

@@ -31,6 +31,7 @@ from lmray.models.vision.processor import ImageProcessor
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.stages import read_store_json
 from lmray.store.metrics.names import METRICS
+from lmray.store.run_folder import RunFolder
 
 LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf", "gguf-lora": "gguf"}
 """The Hub's `library_name` for each export format."""
@@ -262,7 +263,7 @@ class ModelCard:
             return {}
         store = self.artifacts.store
         for key in store.list("runs"):
-            plan = read_store_json(store, key) if key.endswith("/plan.json") else None
+            plan = read_store_json(store, key) if key.endswith(f"/{RunFolder.PLAN}") else None
             if isinstance(plan, dict) and plan.get("run_key") == self.artifact.run_key and "fields" in plan:
                 return plan
         return {}

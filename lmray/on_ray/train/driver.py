@@ -54,6 +54,7 @@ from lmray.scheduling.queue import ResourceRequest, to_request
 from lmray.scheduling.resources.cuda import select_device
 from lmray.store.metrics.events import read_attempts, read_events
 from lmray.store.metrics.progress_state import count_done_items
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.marker import StoreMarker, mark_store
 from lmray.store.runs.storage import RunStorage, open_run_storage
 from lmray.train.ending.handover import Handover
@@ -197,7 +198,7 @@ def _offer_workers(
     def count_done() -> int:
         if is_trained:  # an ending takes no step, and would otherwise be exempt as a job that is still starting
             return count_scoring_progress(storage.folder)
-        events = read_events(storage.folder / "events.jsonl")
+        events = read_events(storage.folder / RunFolder.EVENTS)
         return events[-1]["step"] if events else 0
 
     workers = job.resources.workers

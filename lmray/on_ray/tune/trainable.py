@@ -39,6 +39,7 @@ from lmray.scheduling.resources.hardware import Machine, freeze_gc
 from lmray.store.metrics.events import extract_metrics, read_events
 from lmray.store.metrics.polling import polling
 from lmray.store.metrics.save_cost import estimate_save_cost_s
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.marker import StoreMarker, write_marker
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, write_json
@@ -201,7 +202,7 @@ class JobTrial(_Training):
     def step(self) -> dict[str, Any]:
         until = self._reported_step + self.report_steps if self.report_steps else None
         result = call_in_workdir(self.cwd, self.run_training, self._job, f"runs/{self._job.name}", until)
-        events = read_events(Path(result.run) / "events.jsonl")
+        events = read_events(Path(result.run) / RunFolder.EVENTS)
         self._reported_step = events[-1]["step"] if events else 0
         is_paused = result.status == "stopped" and until is not None and self._reported_step >= until
         metrics = extract_metrics(events[-1]) if events and result.status == "stopped" else result.metrics
@@ -272,7 +273,7 @@ def request_driver_node() -> tune.PlacementGroupFactory:
 def _post_costs(folder: Path, mailbox: Mailbox) -> AbstractContextManager[None]:
     """Tells the sweep what a save of the trial in `folder` costs. Also tells it when the trial has taken a new step,
     from which the sweep learns what a start costs."""
-    events = folder / "events.jsonl"
+    events = folder / RunFolder.EVENTS
 
     def read_last_time() -> float:
         return max((event["time"] for event in read_events(events)), default=0.0)

@@ -14,6 +14,7 @@ from typing import Any, TextIO
 from lmray.store.metrics.display import display_polled
 from lmray.store.metrics.events import extract_metrics
 from lmray.store.metrics.progress_state import ProgressState, ProgressTail
+from lmray.store.run_folder import RunFolder
 
 _FORMATS = {
     "train.loss": "loss {:.4f}",
@@ -107,7 +108,7 @@ class RunProgress:
     def __init__(self, folder: Path):
         self._folder = folder
         self._steps = StepProgress()
-        self._events = EventTail(folder / "events.jsonl")
+        self._events = EventTail(folder / RunFolder.EVENTS)
         self._progress = ProgressTail(folder)
         self._latest: list[ProgressState] = []
 
@@ -138,6 +139,6 @@ def read_total_steps(folder: Path) -> int | None:
 
 def _read_plan(folder: Path) -> dict[str, Any]:
     try:
-        return json.loads((folder / "plan.json").read_text(encoding="utf-8"))
+        return json.loads((folder / RunFolder.PLAN).read_text(encoding="utf-8"))
     except (OSError, ValueError):  # the next poll tries again
         return {}

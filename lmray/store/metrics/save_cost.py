@@ -14,6 +14,7 @@ from statistics import median_high
 
 from lmray.errors import ArtifactError
 from lmray.store.metrics.events import read_attempts
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import make_temporary_path
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_list
@@ -70,7 +71,7 @@ def _read_commits(folder: Path) -> list[_Commit]:
 def _read_planned_bytes(folder: Path) -> int:
     """A checkpoint's size, with the weights that a save also writes if its step is the best so far."""
     try:
-        sizes = json.loads((folder / "plan.json").read_bytes())["model"]["disk_bytes"]
+        sizes = json.loads((folder / RunFolder.PLAN).read_bytes())["model"]["disk_bytes"]
         return sizes["checkpoint"] + sizes["best"]
     except _READ_ERRORS:
         return 0

@@ -11,10 +11,10 @@ import hashlib
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.store import Store, read_all
 
-EVENTS = "events.jsonl"
 BLOCK_BYTES = (4 * 2**10, 64 * 2**10, 2**20)
 """An upload begins at the last block of the first size. When the log fills a larger block, that block's segments are
 merged. So a byte is uploaded a bounded number of times, and a log has at most 32 segments and one for each MiB."""
@@ -76,18 +76,18 @@ def join_segments(
 
 def read_event_log(store: Store, folder: str) -> bytes:
     """The event log of the run at `folder` of `store`; empty if it has none."""
-    log = f"{folder}/{EVENTS}"
+    log = f"{folder}/{RunFolder.EVENTS}"
     while True:
         stamps = {}
         first = store.get(log) or b""
         if len(first) >= BLOCK_BYTES[0] and not isinstance(store, FileStore):
             stamps = store.scan(folder).stamps
-        if EVENTS not in stamps:
+        if RunFolder.EVENTS not in stamps:
             return first
 
-        keys = [f"{folder}/{name}" for name in select_segments(EVENTS, stamps)]
+        keys = [f"{folder}/{name}" for name in select_segments(RunFolder.EVENTS, stamps)]
         parts = read_all(store, keys[1:])
-        if stamps[EVENTS][-1] == len(first):
+        if stamps[RunFolder.EVENTS][-1] == len(first):
             parts[log] = first
         else:  # it was replaced before the listing
             parts |= read_all(store, [log])
@@ -98,11 +98,11 @@ def read_event_log(store: Store, folder: str) -> bytes:
 def combine_stamps(stamps: Mapping[str, Stamp]) -> dict[str, Stamp]:
     """The `stamps` of a run's folder by file name, with one stamp for all segments of its event log."""
     combined = dict(stamps)
-    parts = [combined.pop(name) for name in select_segments(EVENTS, stamps)]
+    parts = [combined.pop(name) for name in select_segments(RunFolder.EVENTS, stamps)]
     if parts:
         modified_ns = max(int(part[0]) for part in parts)
         num_bytes = sum(int(part[-1]) for part in parts)
-        combined[EVENTS] = (modified_ns, *(part[1] for part in parts), num_bytes)
+        combined[RunFolder.EVENTS] = (modified_ns, *(part[1] for part in parts), num_bytes)
     return combined
 
 

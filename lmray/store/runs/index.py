@@ -23,14 +23,15 @@ from pydantic_core import from_json
 
 from lmray.common.redaction import redact_urls
 from lmray.errors import ArtifactError
-from lmray.store.runs.event_segments import EVENTS, combine_stamps, read_event_log
+from lmray.store.run_folder import RunFolder
+from lmray.store.runs.event_segments import combine_stamps, read_event_log
 from lmray.store.runs.listing import RUNS_FOLDER, SUMMARY_FILES, is_run_name, is_running, parse_file, parse_last_event
 from lmray.store.runs.owner import OWNER_FILE, decode_owner
 from lmray.store.storage.listings import PacedListing
 from lmray.store.storage.store import MAX_CONCURRENT_READS, Store
 from lmray.store.upgrade.jobs import upgrade_job
 
-FILES = (*SUMMARY_FILES, OWNER_FILE, EVENTS)
+FILES = (*SUMMARY_FILES, OWNER_FILE, RunFolder.EVENTS)
 IDLE_AFTER_S = 24 * 3600
 """A run that has not written for this long is taken for not running, without a look at its locks."""
 NUM_LATEST = 50
@@ -139,12 +140,12 @@ class RunIndex:
         def read(name: str) -> bytes:
             if stamps[FILES.index(name)] is None:
                 return b""
-            if name == EVENTS:
+            if name == RunFolder.EVENTS:
                 return read_event_log(self._store, f"{RUNS_FOLDER}/{path}")
             return self._store.get(f"{RUNS_FOLDER}/{path}/{name}") or b""
 
         job, result, diverged = (parse_file(name, read(name)) for name in SUMMARY_FILES)
-        event = {} if result else parse_last_event(read(EVENTS))
+        event = {} if result else parse_last_event(read(RunFolder.EVENTS))
         metrics = select_finite(result.get("metrics") or {key: value for key, value in event.items() if "." in key})
         step = metrics.get("train.steps", event.get("step"))
         with suppress(ArtifactError):  # a run of a newer format is listed with its record as it is
@@ -168,7 +169,7 @@ class RunIndex:
         """The curve of each metric, with at most MAX_POINTS steps and values. Each value is the mean of the steps since
         the one before."""
         folder = f"{RUNS_FOLDER}/{path}"
-        return self._read_curves(folder, combine_stamps(self._store.scan(folder).stamps).get(EVENTS))
+        return self._read_curves(folder, combine_stamps(self._store.scan(folder).stamps).get(RunFolder.EVENTS))
 
     def _parse_curves(self, folder: str, stamp: object) -> Mapping[str, Curve]:
         events = _parse_events(read_event_log(self._store, folder))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import yaml
 
 from lmray.errors import RunConflictError
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.store import NamedJob, open_store
 
@@ -24,7 +25,7 @@ def check_same_kind(job: NamedJob, kind: str) -> None:
 def _read_kind(job: NamedJob) -> str | None:
     """The kind in the stored job file of the run of `job`. None if there is no such file, or if it names no kind."""
     try:
-        content = open_store(job.storage).get(f"runs/{job.name}/job.yaml")
+        content = open_store(job.storage).get(f"runs/{job.name}/{RunFolder.JOB}")
     except NotADirectoryError:  # the store is no folder, which the job reports when it checks that it can write
         return None
     if content is None:

@@ -16,7 +16,8 @@ from typing import Any
 import yaml
 
 from lmray.errors import ArtifactError, CapacityError, did_you_mean
-from lmray.store.runs.event_segments import EVENTS, read_event_log, select_segments
+from lmray.store.run_folder import RunFolder
+from lmray.store.runs.event_segments import read_event_log, select_segments
 from lmray.store.runs.layout import list_foreign_files
 from lmray.store.runs.lease import RELEASED, TTL_S
 from lmray.store.runs.owner import OWNER_FILE, decode_owner
@@ -28,7 +29,7 @@ from lmray.store.storage.store import MAX_CONCURRENT_READS, Store, read_all
 RUNS_FOLDER = "runs"
 LOCKS = (".lock", WRITER_LOCK)
 """Locks held by a run's driver and by its writing worker."""
-SUMMARY_FILES = ("job.yaml", "result.json", "diverged.json")
+SUMMARY_FILES = (RunFolder.JOB, RunFolder.RESULT, RunFolder.DIVERGED)
 _Stamp = tuple[int | str, ...]
 _YAML_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
@@ -63,8 +64,8 @@ def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSumma
     stamps = {key: stamp for key in listing.list(folder) if (stamp := listing.stamp(key))}
     files = (*SUMMARY_FILES, OWNER_FILE)
     documents = read_all(store, [key for name in names for key in _keys(name, *files) if key in stamps])
-    unfinished = [name for name in names if f"{RUNS_FOLDER}/{name}/result.json" not in documents]
-    logs = [key for name in unfinished for key in _keys(name, EVENTS) if key in stamps]
+    unfinished = [name for name in names if f"{RUNS_FOLDER}/{name}/{RunFolder.RESULT}" not in documents]
+    logs = [key for name in unfinished for key in _keys(name, RunFolder.EVENTS) if key in stamps]
     with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
         contents = pool.map(lambda key: read_event_log(store, key.rpartition("/")[0]), logs)
         documents.update(zip(logs, contents, strict=True))
@@ -130,7 +131,7 @@ def _keys(name: str, *files: str) -> list[str]:
 
 def _summarize(store: Store, name: str, stamps: Mapping[str, _Stamp], documents: Mapping[str, bytes]) -> RunSummary:
     job, result, diverged = (parse_file(key, documents.get(key, b"")) for key in _keys(name, *SUMMARY_FILES))
-    log = f"{RUNS_FOLDER}/{name}/{EVENTS}"
+    log = f"{RUNS_FOLDER}/{name}/{RunFolder.EVENTS}"
     event = parse_last_event(documents.get(log, b""))
     metrics = result.get("metrics") or {key: value for key, value in event.items() if "." in key}
     if result.get("status"):
@@ -140,7 +141,7 @@ def _summarize(store: Store, name: str, stamps: Mapping[str, _Stamp], documents:
     else:
         state = "failed" if diverged else "unfinished"
     step = metrics.get("train.steps", event.get("step"))
-    written_last = [*_keys(name, "result.json", "job.yaml"), *select_segments(log, stamps)[-1:]]
+    written_last = [*_keys(name, RunFolder.RESULT, RunFolder.JOB), *select_segments(log, stamps)[-1:]]
     return RunSummary(
         name=name,
         kind=job.get("kind", ""),

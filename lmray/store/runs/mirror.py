@@ -17,8 +17,8 @@ from typing import Any, Protocol
 
 from filelock import FileLock, Timeout
 
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.event_segments import (
-    EVENTS,
     choose_segment,
     get_file_name,
     get_offset,
@@ -35,8 +35,7 @@ EXCLUDED_PREFIXES = ("checkpoint-", "rejected-", "ray-train", "trials")
 """Name prefixes that are not synced: checkpoints, Ray Train's own files, and sweep trials, which are separate runs."""
 WEIGHT_SUFFIXES = (".safetensors", ".gguf")
 """Files that only those download who ask for them: a model may be larger than the head's disk."""
-RESULT = "result.json"
-COMPLETION_MARKERS = (MANIFEST, RESULT)
+COMPLETION_MARKERS = (MANIFEST, RunFolder.RESULT)
 """Uploaded last, because they mark the files beside them as complete."""
 OWNER = "owner.json"
 """Uploaded first, because a run that has its job file keeps its owner when it resumes, even a missing one."""
@@ -109,7 +108,7 @@ class RunMirror:
                     continue
 
                 path.parent.mkdir(parents=True, exist_ok=True)
-                if path.name == EVENTS:
+                if path.name == RunFolder.EVENTS:
                     self._download_log(name, objects, index, reset=reset)
                 elif weights or not name.endswith(WEIGHT_SUFFIXES):
                     self._download(name, path)
@@ -128,18 +127,22 @@ class RunMirror:
         with suppress(_BusyError), self._locked_index(wait=not background) as index:
             local = self._local_files()
             changed = [name for name, stamp in local.items() if index.files.get(name, [None, None])[1] != stamp]
-            logs = {name for name in changed if Path(name).name == EVENTS}
+            logs = {name for name in changed if Path(name).name == RunFolder.EVENTS}
             changed = [name for name in changed if name not in logs]
             if background:
                 changed = [name for name in changed if local[name][0] <= MAX_BACKGROUND_BYTES]
                 changed = [name for name in changed if _upload_order(name) == 0]
             changed.sort(key=lambda name: (_upload_order(name), Path(name).name != OWNER, name))
 
-            if RESULT in changed and EVENTS in local:  # a finished run has its log in one object, which any tool reads
-                index.logs.pop(EVENTS, None)
-                logs.add(EVENTS)
+            if (
+                RunFolder.RESULT in changed and RunFolder.EVENTS in local
+            ):  # a finished run has its log in one object, which any tool reads
+                index.logs.pop(RunFolder.EVENTS, None)
+                logs.add(RunFolder.EVENTS)
             # A run within this one's folder, such as a federation's site, uploads its log itself.
-            logs = {name for name in logs if name == EVENTS or not (self.folder / name).with_name(INDEX).exists()}
+            logs = {
+                name for name in logs if name == RunFolder.EVENTS or not (self.folder / name).with_name(INDEX).exists()
+            }
 
             uploaded = [name for name in sorted(logs) if self._upload_log(name, index)]
             uploaded += [name for name in changed if self._upload(name)]

@@ -14,6 +14,7 @@ from lmray.common.logs import get_logger
 from lmray.errors import ConfigError, LmrayError, RunConflictError, RunInUseError
 from lmray.store.audit.log import get_default_actor, record
 from lmray.store.audit.owners import format_owner, is_colleague
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import NamedJob, Store, open_store, read_all
@@ -30,7 +31,7 @@ def write_owner(folder: Path) -> None:
 
 def write_owner_if_new(folder: Path) -> None:
     """Call it before the run's job is written. A resumed run keeps its owner, even one that was never recorded."""
-    if not (folder / "job.yaml").is_file():
+    if not (folder / RunFolder.JOB).is_file():
         write_owner(folder)
 
 
@@ -55,7 +56,7 @@ def take_over_evaluation(job: NamedJob, folder: Path) -> None:
 
 def _holds_evaluation(folder: Path) -> bool:
     try:
-        return yaml.safe_load((folder / "job.yaml").read_bytes())["kind"] == "evaluate"
+        return yaml.safe_load((folder / RunFolder.JOB).read_bytes())["kind"] == "evaluate"
     except (FileNotFoundError, yaml.YAMLError, TypeError, KeyError):
         return False
 

@@ -17,6 +17,7 @@ from lmray.evaluate.confidence import NUM_RESAMPLES
 from lmray.evaluate.scores import read_scores
 from lmray.job import SweepJob
 from lmray.job.sweep import FRACTION_KEY, SEED_KEY
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json
 from lmray.sweep.curve.forecast import FLAT_FRACTION, CurveFit, Interval, fit_curve, widen_curve
@@ -64,7 +65,7 @@ def read_curve(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> Learning
     fractions, seeds = (job.space[key].values or () for key in (FRACTION_KEY, SEED_KEY))
     grid = [[_find_trial(job, trials, {FRACTION_KEY: one, SEED_KEY: seed}) for one in fractions] for seed in seeds]
     folders = [folder / "trials" / trial.id for row in grid for trial in row]
-    plans = [read_json(path / "plan.json", hint=RESTART_HINT) for path in folders]
+    plans = [read_json(path / RunFolder.PLAN, hint=RESTART_HINT) for path in folders]
     sizes_KS = np.reshape([plan["data"]["row_counts"]["trained"] for plan in plans], (len(seeds), -1))
     values_KS = np.array([[trial.metrics[metric] for trial in row] for row in grid])
     resampled, num_examples = _resample_runs(job, folders, metric)

@@ -16,6 +16,7 @@ from lmray.job.choices import choose_rows
 from lmray.job.stored import read_stored_job
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
 from lmray.store.metrics.names import get_metric, is_metric
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.storage import pull_run_folder
 from lmray.store.storage.store import run_folder
 from lmray.sweep.record import read_trials
@@ -24,7 +25,7 @@ from lmray.sweep.trials import TrialStore
 from lmray.train.choices import choose_values
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.record import PLAN, VALIDATION
+from lmray.train.record import VALIDATION
 from lmray.train.validation.example_values import read_example_values
 
 MIN_TRAIN_EXAMPLES = 32
@@ -101,7 +102,7 @@ def _lacks_example_values(sweep: SweepJob, metric: str) -> bool:
         run = folder / "trials" / trial.id
         if trial.state == "finished" and read_example_values(run, metric) is None:
             return True
-        if (run / PLAN).is_file() and not (run / VALIDATION).is_file():
+        if (run / RunFolder.PLAN).is_file() and not (run / VALIDATION).is_file():
             return True
     return False
 
@@ -154,7 +155,7 @@ def check_curve(sweep: SweepJob, folder: Path) -> None:
         ConfigError: If the trials in `folder` were trained on other data, as when the user has added rows since.
     """
     TrialStore(sweep).pull()
-    planned = [trial for trial in read_trials(folder) if (folder / "trials" / trial.id / "plan.json").is_file()]
+    planned = [trial for trial in read_trials(folder) if (folder / "trials" / trial.id / RunFolder.PLAN).is_file()]
     if planned:
         largest = max(planned, key=lambda trial: trial.values.get(FRACTION_KEY, 0.0))
         job = make_trial_job(sweep, largest.values, largest.id).model_copy(update={"name": sweep.name})

@@ -9,6 +9,7 @@ from typing import Any
 from lmray.store.metrics import page
 from lmray.store.metrics.names import get_metric
 from lmray.store.metrics.plots import plot_learning_curve
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_atomic, write_json
 from lmray.sweep.curve.analysis import format_change
 
@@ -17,7 +18,7 @@ def write_curve(folder: Path, name: str, curve: Mapping[str, Any]) -> None:
     png = plot_learning_curve(curve, title=name)
     write_json(folder / "curve.json", curve)
     write_atomic(folder / "curve.png", png)
-    write_atomic(folder / "report.html", page.render_page(name, _render_body(name, curve, png)))
+    write_atomic(folder / RunFolder.REPORT, page.render_page(name, _render_body(name, curve, png)))
 
 
 def tabulate_curve(curve: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:

@@ -18,13 +18,14 @@ from lmray.inference.protocol.failures import HttpError, RequestError, error_bod
 from lmray.serve.http.auth import get_auth
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.overview import MainScore, find_endpoints, find_main_scores
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.index import IndexedRun, RunIndex, select_finite, sort_runs
 from lmray.store.runs.listing import RUNS_FOLDER, is_run_name
 from lmray.store.storage.store import Store
 from lmray.store.upgrade.endpoints import upgrade_report
 from lmray.teams.fine_tuned import ModelOwners
 
-REPORTS = ("report.html", "comparison.html")
+REPORTS = (RunFolder.REPORT, RunFolder.COMPARISON)
 MAX_COMPARED = 10
 MAX_LISTED = 200
 LISTS = {"sweep": "sweeps", "pipeline": "pipelines"}
@@ -37,7 +38,7 @@ def read_report(store: Store, run: str) -> str | None:
     page = next(filter(None, (_read_text(store, run, name) for name in REPORTS)), None)
     if page is None:
         return None
-    return upgrade_report(page, _read_text(store, run, "job.yaml") or "")
+    return upgrade_report(page, _read_text(store, run, RunFolder.JOB) or "")
 
 
 def _read_text(store: Store, run: str, name: str) -> str | None:
@@ -120,7 +121,7 @@ class StoreRoutes:
 
     async def get_yaml(self, http: Request, name: str) -> dict[str, Any]:
         await self.check_run(http, name)
-        return {"yaml": await call_store(_read_text, self.store, name, "job.yaml")}
+        return {"yaml": await call_store(_read_text, self.store, name, RunFolder.JOB)}
 
     async def list_artifacts(self, http: Request) -> dict[str, Any]:
         authorize_admin(http)

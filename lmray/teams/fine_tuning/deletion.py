@@ -14,6 +14,7 @@ from lmray.launcher.removal.artifacts import Removal, plan_removal, remove
 from lmray.launcher.removal.reader import StoreReader
 from lmray.launcher.removal.runs import check_runs_unneeded
 from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import RUNS_FOLDER, is_running, parse_file
 from lmray.store.storage.store import Store
 from lmray.teams.batch_record import BatchRecord
@@ -111,7 +112,7 @@ def _read_made_ref(store: Store, job: FineTuningRecord) -> str | None:
     """The version that a job registered. If it was cancelled in its last moment, only its run names that."""
     if job.version is not None:
         return f"{job.model_ref.artifact}@{job.version[:VERSION_DIGITS]}"
-    key = f"{RUNS_FOLDER}/{job.run_name}/result.json"
+    key = f"{RUNS_FOLDER}/{job.run_name}/{RunFolder.RESULT}"
     return parse_file(key, store.get(key) or b"").get("artifact")
 
 

@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field
 
 from lmray.scheduling.queue import Placement, to_request
 from lmray.scheduling.resources.spec import Resources
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import RUNS_FOLDER, parse_file, remove_run_files
 from lmray.store.storage.store import Store
 from lmray.teams.dispatcher import QueuedRecord
@@ -23,7 +24,7 @@ from lmray.teams.records import StoredDocument, get_team_folder
 PROGRAM = "lmray.cli.team_jobs.fine_tune"
 MAX_MESSAGES = 500
 """Older messages are dropped, so that the record stays small however often a job is paused or waits."""
-KEPT_RUN_FILES = ("events.jsonl", "attempts.json", "job.yaml", "owner.json", "result.json", "adapter/")
+KEPT_RUN_FILES = (RunFolder.EVENTS, "attempts.json", RunFolder.JOB, "owner.json", RunFolder.RESULT, "adapter/")
 """What a run keeps when one of its files is deleted."""
 QUOTING_DETAILS = ("groups", "group_problems")
 """The entries of a result's details that hold text of the rows."""
@@ -180,7 +181,7 @@ class FineTuningRecord(QueuedRecord):
 
 def _forget_groups(store: Store, run_name: str) -> None:
     """Removes the names of groups, which are labels and other cells of the rows, from the result that a run keeps."""
-    key = f"{RUNS_FOLDER}/{run_name}/result.json"
+    key = f"{RUNS_FOLDER}/{run_name}/{RunFolder.RESULT}"
     result = parse_file(key, store.get(key) or b"")
     details = result.get("details", {})
     kept = {name: value for name, value in details.items() if name not in QUOTING_DETAILS}

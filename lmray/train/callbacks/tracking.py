@@ -21,6 +21,7 @@ from lmray.context import Result
 from lmray.store.metrics.events import extract_metrics, read_events
 from lmray.store.metrics.names import FINAL_PREFIX, rename_scores
 from lmray.store.metrics.progress import EventTail
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
@@ -121,7 +122,7 @@ class _Forwarder:
         cursor.session_id = session.id
         cursor.step = max(cursor.step, session.last_step)
         cursor.save()
-        tail = EventTail(self.run.folder / "events.jsonl")
+        tail = EventTail(self.run.folder / RunFolder.EVENTS)
         is_finished = False
         while not is_finished:
             is_finished = self._finished.wait(POLL_S)  # checked first, so that the last poll follows the last event

@@ -16,8 +16,8 @@ from lmray.job import TrainJob
 from lmray.models.chat import CALL_FILE
 from lmray.models.saved import is_saved_folder
 from lmray.store.metrics.events import read_events
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
-from lmray.store.runs.results import read_result
 from lmray.store.storage.files import read_json, write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
@@ -25,7 +25,6 @@ from lmray.train.callbacks.base import TrainerState
 from lmray.train.guards.loss_monitor import LossMonitor
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.record import RESULT, TRAINED
 from lmray.train.saving.trained import TrainedModel
 from lmray.train.trainer import Trainer, get_metric_sign
 
@@ -70,7 +69,7 @@ class TrainingRecord:
 
     def save(self, folder: Path) -> None:
         folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
-        write_json(folder / TRAINED, with_format(asdict(self)))
+        write_json(folder / RunFolder.TRAINED, with_format(asdict(self)))
 
 
 class TrainedRun:
@@ -125,13 +124,13 @@ class TrainedRun:
     def note_registration(self, name: str) -> None:
         """Adds to the stored record that the result is registered under `name`."""
         names = self.record.artifacts
-        if name not in names and (self.ctx.folder / TRAINED).is_file():
+        if name not in names and (self.ctx.folder / RunFolder.TRAINED).is_file():
             replace(self.record, artifacts=[*names, name]).save(self.ctx.folder)
 
 
 def is_trained(job: TrainJob, folder: Path) -> bool:
     """Whether the run in `folder` has taken its last step and has saved its model."""
-    has_record = (folder / TRAINED).is_file() or (folder / RESULT).is_file()
+    has_record = (folder / RunFolder.TRAINED).is_file() or RunFolder(folder).is_finished
     return has_record and is_saved_folder(folder / job.artifact_kind)
 
 
@@ -140,8 +139,8 @@ def check_result_is_kept(job: TrainJob, folder: Path) -> None:
     Its checkpoints may be gone too, and it must not silently train again."""
     if is_trained(job, folder):
         return
-    path = folder / TRAINED
-    if (folder / RESULT).is_file() or (path.is_file() and read_json(path, hint=RESTART_HINT).get("has_finished")):
+    path = folder / RunFolder.TRAINED
+    if RunFolder(folder).is_finished or (path.is_file() and read_json(path, hint=RESTART_HINT).get("has_finished")):
         found = f"is gone, so run `{job.name}` cannot be scored or registered again"
         hint = f"`lmray evaluate` scores a registered version; {RESTART_HINT}"
         raise ArtifactError(str(folder / job.artifact_kind), found, hint=hint)
@@ -152,8 +151,8 @@ def read_training_record(job: TrainJob, plan: TrainPlan, folder: Path) -> Traini
     Raises ArtifactError for a corrupt file."""
     if not is_trained(job, folder):
         return None
-    result = read_result(folder, hint=RESTART_HINT) if (folder / RESULT).is_file() else None
-    path = folder / TRAINED
+    result = RunFolder(folder).read_result(hint=RESTART_HINT) if RunFolder(folder).is_finished else None
+    path = folder / RunFolder.TRAINED
     if path.is_file():
         hint = "remove it, and the same command goes on from the run's result or from its last checkpoint"
         try:
@@ -177,7 +176,7 @@ def _derive_record(job: TrainJob, plan: TrainPlan, folder: Path, result: Mapping
     metrics = result["metrics"]
     details = result.get("details", {})
     monitor = LossMonitor()
-    for event in read_events(folder / "events.jsonl"):
+    for event in read_events(folder / RunFolder.EVENTS):
         if event["step"] == metrics.get("train.best_step") and job.best_metric in event:
             monitor.best_step = event["step"]
             monitor.best_loss = get_metric_sign(job.best_metric) * event[job.best_metric]

@@ -42,6 +42,7 @@ from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes
 from lmray.scheduling.resources.hardware import is_out_of_memory
 from lmray.store.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.store.metrics.progress_state import ProgressCallback
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import list_run_names
 from lmray.store.storage.files import (
     MANIFEST,
@@ -54,7 +55,6 @@ from lmray.store.storage.files import (
 )
 from lmray.train.callbacks.pruning import select_calibration_rows
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
-from lmray.train.record import JOB, PLAN
 
 FROM_FLOAT32 = ("f32", "f16", "q8_0", "q4_k_m")
 """The schemes that keep more of a small update if they are made from a merge in float32."""
@@ -320,11 +320,13 @@ def _find_job(artifacts: Artifacts, artifact: Artifact) -> TrainJob | None:
     store = artifacts.store
     runs = [f"runs/{name}" for name in list_run_names(store)]
     for place in (*runs, *(f"{run}/trials/{name}" for run in runs for name in store.folders(f"{run}/trials"))):
-        if artifact.run_key and f'"{artifact.run_key}"'.encode() in (store.get(f"{place}/{PLAN}") or b""):
+        if artifact.run_key and f'"{artifact.run_key}"'.encode() in (store.get(f"{place}/{RunFolder.PLAN}") or b""):
             with tempfile.TemporaryDirectory() as scratch:
-                if not store.fetch(f"{place}/{JOB}", Path(scratch, JOB)):
-                    raise ArtifactError(f"{store.location}/{place}", f"has no {JOB}", hint="add `--job job.yaml`")
-                job = load_stored_job(TrainJob, Path(scratch, JOB))
+                if not store.fetch(f"{place}/{RunFolder.JOB}", Path(scratch, RunFolder.JOB)):
+                    raise ArtifactError(
+                        f"{store.location}/{place}", f"has no {RunFolder.JOB}", hint="add `--job job.yaml`"
+                    )
+                job = load_stored_job(TrainJob, Path(scratch, RunFolder.JOB))
             if job is None:
                 return None
             # Whoever trained it trusted the model's code on their machines, which says nothing for this user.

@@ -41,7 +41,7 @@ from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores, i
 from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE
 from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.names import SEEN_ROWS, rename_scores
-from lmray.store.runs.results import write_result
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import MANIFEST, folder_digests, write_atomic, write_json
 from lmray.store.storage.store import open_store, run_folder
 from lmray.store.upgrade.formats import with_format
@@ -124,7 +124,7 @@ def evaluate_and_register(run: TrainedRun, clock: AttemptTimes) -> Result:
     baselines = score_baselines(run, evaluations)
 
     verify_s = sum(verification.seconds for verification in verifications.values())
-    events = EventLog(ctx.folder / "events.jsonl").read()
+    events = EventLog(ctx.folder / RunFolder.EVENTS).read()
     held_out_s = sum(event.get("eval.seconds", 0.0) for event in events)
     times = {
         "run.prepare_seconds": clock.prepare_s,
@@ -220,7 +220,7 @@ def _summarize_events(events: Sequence[Mapping[str, Any]]) -> dict[str, float]:
 
 def _train_metrics(run: TrainedRun) -> dict[str, float]:
     """Summary metrics of the training. They come from the event log, which includes earlier attempts."""
-    events = EventLog(run.ctx.folder / "events.jsonl").read()
+    events = EventLog(run.ctx.folder / RunFolder.EVENTS).read()
     metrics: dict[str, float] = {"train.steps": run.state.step, **_summarize_events(events)}
 
     monitor = run.monitor
@@ -307,7 +307,7 @@ def _save_result(
     result = Result("succeeded", str(folder), ref, metrics, time.time() - clock.started, details)
     if run.ctx.has_report:
         write_report(folder, result)
-    write_result(folder, result.to_json())  # marks the run as finished
+    RunFolder(folder).write_result(result.to_json())  # marks the run as finished
     clear_result_cache(folder)  # only now: an attempt that resumes before this point reuses the cached evaluations
     return result
 

@@ -28,6 +28,7 @@ from lmray.models.ops.distillation import SoftTargets
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.events import read_events
 from lmray.store.metrics.names import rename_scores
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.store import open_store
 from lmray.train.ending.finished import TrainedRun
 from lmray.train.guards.interrupts import StepAbortedError, throttle
@@ -222,7 +223,7 @@ def _read_baseline(run: TrainedRun) -> float:
         return 0.0
 
     step = run.result_step
-    for event in read_events(run.ctx.folder / "events.jsonl"):
+    for event in read_events(run.ctx.folder / RunFolder.EVENTS):
         if event["step"] == step and BASELINE_METRIC in event:
             return event[BASELINE_METRIC]
     raise ConfigError("method", f"this run has not recorded `{BASELINE_METRIC}` for step {step}")

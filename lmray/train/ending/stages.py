@@ -25,6 +25,7 @@ from lmray.job import TrainJob
 from lmray.models.call import DECISION_ROUTE
 from lmray.models.chat import CALL_FILES, HEAD_FILE
 from lmray.scheduling.resources.spec import Resources
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.checkpoints import remove_temporary_files
 from lmray.train.ending.call import describe_call, pose_job_question, save_call
@@ -36,11 +37,10 @@ from lmray.train.ending.sharded_evaluation import evaluate_on_shards
 from lmray.train.guards.out_of_memory import EVALUATING, catch_oom, describe_saved_model
 from lmray.train.guards.watchdog import watch_for_hangs
 from lmray.train.model import free_memory
-from lmray.train.record import RESULT, TRAINED, read_sweep_decoding
+from lmray.train.record import read_sweep_decoding
 
 SCORE_FILES = ("answers-*", *ERROR_FILES, SCORES_FILE, JUDGE_SUMMARY, GROUPS_FILE, SUSPECTS_FILE)
 """What an ending writes only for some tasks, so that an earlier ending's files might outlast the next ending."""
-REPORT = "report.html"
 EARLIER = "earlier-"
 MIN_TIMEOUT_S: float = Resources.model_fields["step_timeout_s"].default
 """A job may allow a step far less time than it takes to load or merge the whole model."""
@@ -117,7 +117,7 @@ def _give_up_saved_model(run: TrainedRun) -> str:
         return RESTART_HINT
 
     with suppress(OSError):
-        (ctx.folder / TRAINED).unlink(missing_ok=True)
+        (ctx.folder / RunFolder.TRAINED).unlink(missing_ok=True)
     return "the training is safe in its last checkpoint, which is then saved again"
 
 
@@ -129,9 +129,9 @@ def remove_leftovers(ctx: RunContext) -> None:
 def set_aside_result(folder: Path) -> None:
     """Renames the result, the report and the scores of a finished run, so that an ending that fails loses none of them.
     Idempotent while the run has its `result.json`, which is renamed last."""
-    paths = [path for pattern in (*SCORE_FILES, REPORT, RESULT) for path in folder.glob(pattern)]
-    if (folder / f"{EARLIER}{RESULT}").is_file():  # those of the ending before
-        _remove_files(folder, [f"{EARLIER}{pattern}" for pattern in (*SCORE_FILES, REPORT, RESULT)])
+    paths = [path for pattern in (*SCORE_FILES, RunFolder.REPORT, RunFolder.RESULT) for path in folder.glob(pattern)]
+    if (folder / f"{EARLIER}{RunFolder.RESULT}").is_file():  # those of the ending before
+        _remove_files(folder, [f"{EARLIER}{pattern}" for pattern in (*SCORE_FILES, RunFolder.REPORT, RunFolder.RESULT)])
     for path in paths:
         path.replace(path.with_name(f"{EARLIER}{path.name}"))
 

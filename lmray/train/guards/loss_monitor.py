@@ -17,9 +17,9 @@ from lmray.context import RunContext
 from lmray.data.batching.batch import PackedSequence
 from lmray.errors import DivergenceError
 from lmray.job import TrainArgs
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_json
 from lmray.store.upgrade.formats import with_format
-from lmray.train.record import DIVERGED
 
 WINDOW_STEPS = 50
 """Length of the running median's window. Loss spikes are left out of it."""
@@ -141,7 +141,7 @@ def raise_divergence(
     metrics: Mapping[str, float] | None = None,
 ) -> NoReturn:
     """Raises DivergenceError, after rank 0 has written the step's metrics and row locations to `diverged.json`."""
-    path = ctx.folder / DIVERGED
+    path = ctx.folder / RunFolder.DIVERGED
     locations = list(dict.fromkeys(example.where for row in rows for example in row))
     if ctx.rank == 0:
         as_text = {name: repr(value) for name, value in (metrics or {}).items()}  # JSON has no NaN

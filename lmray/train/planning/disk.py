@@ -26,6 +26,7 @@ from lmray.models.precision import get_stored_dtype
 from lmray.models.shape import DTYPE_BYTES, ModelShape
 from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes, is_same_file_system
 from lmray.scheduling.resources.hardware import Machine
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.checkpoints import MAX_CHECKPOINTS, checkpoint_name
 from lmray.store.storage.files import LARGE_BYTES
 from lmray.store.storage.store import run_folder
@@ -113,7 +114,7 @@ def check_planned_disk(job: TrainJob, plan: DiskPlan, machines: Sequence[Machine
     """Raises CapacityError if a file store lacks space, or if this machine does and is the only one in `machines`."""
     folder = run_folder(job)
     is_here = [machine.name for machine in machines] == [platform.node()]
-    if not plan.disk_bytes or (folder / "result.json").is_file():
+    if not plan.disk_bytes or RunFolder(folder).is_finished:
         return
 
     def list_needs() -> list[DiskNeed]:

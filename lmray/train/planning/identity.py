@@ -21,6 +21,7 @@ from lmray.job.ending import (
 from lmray.job.inputs import INPUTS_FILE, check_unchanged, list_unplanned_inputs, read_inputs
 from lmray.job.space import CALIBRATION_KEY
 from lmray.job.stored import read_stored_job
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json, sha256_json
 from lmray.store.upgrade.plans import upgrade_plan
@@ -79,7 +80,7 @@ def resume_identity(stored: Mapping[str, Any], current: Mapping[str, Any]) -> di
 def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) -> Mapping[str, Any] | None:
     """The plan that the run in `folder` started with, if any. Raises ConfigError with the differences if it belongs to
     a different job, and ArtifactError if it is corrupt."""
-    path = folder / "plan.json"
+    path = folder / RunFolder.PLAN
     if not path.is_file():
         return None
     hint = f"remove it, and the unchanged job resumes from its last checkpoint; {RESTART_HINT}"
@@ -102,7 +103,7 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
 
     # A run may have failed because of the very bug that its user has now fixed, and its checkpoints may be worth days.
     hint = RESTART_HINT
-    if not (folder / "result.json").is_file():
+    if not RunFolder(folder).is_finished:
         hint += f"; to resume all the same, remove `{INPUTS_FILE}` from the run's folder in the store"
     ending_inputs = list_ending_inputs(job)
     inputs = [one for one in list_unplanned_inputs(job) if one not in ending_inputs]
@@ -138,7 +139,7 @@ def has_same_ending(job: TrainJob, result: Mapping[str, Any], folder: Path) -> b
     stored_job = read_stored_job(folder)
     if not has_same_output(job, result, stored_job.values if stored_job else None):
         return False
-    path = folder / "plan.json"
+    path = folder / RunFolder.PLAN
     if not path.is_file():
         return True
 

@@ -36,6 +36,7 @@ from lmray.store.metrics.page import (
 )
 from lmray.store.metrics.plots import SECONDARY_METRICS, extract_series, plot_lengths, plot_losses, plot_metric
 from lmray.store.metrics.pruning_plots import find_freeze_step, plot_retained, plot_search
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_atomic
 from lmray.train.guards.out_of_memory import describe_oom
 from lmray.train.planning.statistics import MAX_FILES
@@ -104,7 +105,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         render_heading("Job"),
         render_preformatted(run.job),
     ]
-    path = folder / "report.html"
+    path = folder / RunFolder.REPORT
     write_atomic(path, render_page(run.name, body))
     return path
 

@@ -18,9 +18,9 @@ from lmray.data.base import Example
 from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
 from lmray.job import TrainJob
 from lmray.job.stored import load_stored_job
+from lmray.store.run_folder import RunFolder
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.references import drop_unscorable_tasks
-from lmray.train.record import JOB
 
 EXAMPLE = Example(
     ({"role": "user", "content": "What is 2 + 2?"}, {"role": "assistant", "content": "4"}), where="the trial request"
@@ -49,12 +49,12 @@ def check_remote_judges(job: TrainJob, prepared: PreparedTraining, folder: Path,
     asked = _list_stored_judges(folder)
     for judge in judges:
         if judge not in asked:
-            _ask(judge, storage=job.storage, is_resumed=(folder / JOB).is_file() and not is_trained)
+            _ask(judge, storage=job.storage, is_resumed=(folder / RunFolder.JOB).is_file() and not is_trained)
 
 
 def _list_stored_judges(folder: Path) -> list[JudgeConfig]:
     try:
-        stored = load_stored_job(TrainJob, folder / JOB)
+        stored = load_stored_job(TrainJob, folder / RunFolder.JOB)
     except ConfigError:  # such as for a plug-in that the job no longer has
         return []
     return find_judges(stored.evaluate.tasks) if stored else []

@@ -16,11 +16,11 @@ from lmray.job import TrainJob
 from lmray.job.stored import load_stored_job
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.artifacts.evaluations import Scores, is_score, make_digest
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import RUNS_FOLDER
 from lmray.store.runs.storage import make_run_storage
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import Store
-from lmray.train.record import JOB, PLAN, RESULT
 from lmray.train.validation.digests import read_validation_digests
 
 logger = get_logger(__name__)
@@ -49,14 +49,14 @@ def read_registered_scores(store: Store, version: Artifact) -> Scores:
         return scores
 
     try:
-        job = load_stored_job(TrainJob, folder / JOB)
+        job = load_stored_job(TrainJob, folder / RunFolder.JOB)
     except ConfigError as error:
         logger.warning("the rows on which %s was scored are unknown: %s %s", version.ref, error.where, error.found)
         return scores
     if job is None or job.quantize:  # the scores may be of the model before quantization
         return scores
 
-    plan = read_json(folder / PLAN, hint="restore the file, or remove the gate for one run")
+    plan = read_json(folder / RunFolder.PLAN, hint="restore the file, or remove the gate for one run")
     validation = read_validation_digests(folder)
     tokens = validation.tokens if validation else None
     digests = {}
@@ -75,7 +75,7 @@ def _find_run(store: Store, version: Artifact) -> Path | None:
     for name in store.scan(RUNS_FOLDER).folders:
         place = f"{RUNS_FOLDER}/{name}"
         try:
-            result = json.loads(store.get(f"{place}/{RESULT}") or b"{}")
+            result = json.loads(store.get(f"{place}/{RunFolder.RESULT}") or b"{}")
         except (ValueError, PermissionError) as error:  # at worst, a gate then refuses to compare
             logger.warning("cannot read the result of run `%s`: %s", name, error)
             continue
@@ -84,7 +84,7 @@ def _find_run(store: Store, version: Artifact) -> Path | None:
 
         if best := result.get("details", {}).get("best"):
             place = f"{place}/trials/{best}"
-        if store.stamp(f"{place}/{PLAN}") is not None:  # a pipeline may name the version too
+        if store.stamp(f"{place}/{RunFolder.PLAN}") is not None:  # a pipeline may name the version too
             storage = make_run_storage(store, place)
             storage.pull()
             return storage.folder

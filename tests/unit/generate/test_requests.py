@@ -11,10 +11,11 @@ from openai.types.chat import ChatCompletion
 
 from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
 from lmray.generate import responder
-from lmray.generate.plan import PLAN, prepare_generation
+from lmray.generate.plan import prepare_generation
 from lmray.generate.requests import RequestFile
 from lmray.inference.engines._native.worker import NativeEngine
 from lmray.job.generate import BatchRequests
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
@@ -131,9 +132,9 @@ def test_requests_get_the_models_defaults_and_a_run_that_has_begun_keeps_its_own
 
     config.write_text(json.dumps({"top_k": 2}))
     assert prepare_generation(job).sampling_defaults == {"top_k": 1}
-    stored = json.loads((run_folder(job) / PLAN).read_text())
+    stored = json.loads((run_folder(job) / RunFolder.PLAN).read_text())
     del stored["data"]["sampling_defaults"]  # as an earlier release wrote it
-    (run_folder(job) / PLAN).write_text(json.dumps(stored))
+    (run_folder(job) / RunFolder.PLAN).write_text(json.dumps(stored))
     assert not prepare_generation(job).sampling_defaults
 
 

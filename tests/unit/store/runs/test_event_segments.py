@@ -9,8 +9,9 @@ from contextlib import suppress
 import pytest
 from obstore.store import MemoryStore
 
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs import event_segments
-from lmray.store.runs.event_segments import EVENTS, read_event_log
+from lmray.store.runs.event_segments import read_event_log
 from lmray.store.runs.index import RunIndex
 from lmray.store.runs.listing import list_runs
 from lmray.store.runs.mirror import RunMirror
@@ -65,13 +66,13 @@ def format_steps(steps, loss: float = 0.5) -> bytes:
 def train(mirror: RunMirror, steps, loss: float = 0.5) -> None:
     mirror.folder.mkdir(parents=True, exist_ok=True)
     for step in steps:
-        with open(mirror.folder / EVENTS, "ab") as file:
+        with open(mirror.folder / RunFolder.EVENTS, "ab") as file:
             file.write(format_steps([step], loss))
         mirror.push(background=True)
 
 
 def read_local(mirror: RunMirror) -> bytes:
-    return (mirror.folder / EVENTS).read_bytes()
+    return (mirror.folder / RunFolder.EVENTS).read_bytes()
 
 
 def test_transfers_grow_linearly_and_objects_stay_few(machine):
@@ -96,13 +97,13 @@ def test_listings_and_curves_follow_and_a_finished_run_has_one_object(machine):
 
     (worker.folder / "result.json").write_text("{}")
     worker.push()
-    assert worker.store.list(RUN) == [f"{RUN}/{EVENTS}", f"{RUN}/result.json"]
-    assert worker.store.get(f"{RUN}/{EVENTS}") == format_steps(range(1, 13))
+    assert worker.store.list(RUN) == [f"{RUN}/{RunFolder.EVENTS}", f"{RUN}/result.json"]
+    assert worker.store.get(f"{RUN}/{RunFolder.EVENTS}") == format_steps(range(1, 13))
 
 
 def test_the_log_of_an_earlier_release_is_continued(machine):
     worker = machine("worker")
-    worker.store.put(f"{RUN}/{EVENTS}", format_steps(range(50)))
+    worker.store.put(f"{RUN}/{RunFolder.EVENTS}", format_steps(range(50)))
     worker.pull(attempt="2")
     train(worker, range(50, 55))
     assert read_event_log(worker.store, RUN) == format_steps(range(55))
@@ -122,7 +123,7 @@ def test_resumes_and_failed_requests_never_mix_or_lose_events(machine):
         worker.pull(attempt=str(attempt))
         assert not expected or read_local(worker) == expected
         kept = expected.splitlines(keepends=True)[: -rng.randrange(1, 6)]
-        (worker.folder / EVENTS).write_bytes(b"".join(kept))
+        (worker.folder / RunFolder.EVENTS).write_bytes(b"".join(kept))
 
         worker.store.interrupt = fail_sometimes
         for step in range(rng.randrange(12)):
@@ -148,7 +149,7 @@ def test_a_merge_during_a_read_shortens_nothing(machine):
 def test_a_chain_that_another_writer_broke_is_rewritten(machine):
     worker = machine("worker")
     train(worker, range(12))
-    worker.store.put(f"{RUN}/{EVENTS}", format_steps(range(3), loss=9))
+    worker.store.put(f"{RUN}/{RunFolder.EVENTS}", format_steps(range(3), loss=9))
     train(worker, [12])
     assert read_event_log(worker.store, RUN) == format_steps(range(13))
 

@@ -9,7 +9,7 @@ import pytest
 from lmray.errors import ArtifactError
 from lmray.store.metrics.events import Attempt, EventLog, read_attempts
 from lmray.store.metrics.save_cost import estimate_save_cost_s, record_commit
-from lmray.store.runs.results import read_result, write_result
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_json
 from lmray.store.upgrade.formats import FORMAT
 from lmray.store.upgrade.run_files import upgrade_progress
@@ -58,14 +58,14 @@ def test_steps_since_the_fix_get_no_new_warning(fields, warnings):
 
 def test_a_result_is_read_alike_with_and_without_its_number(tmp_path):
     write_json(tmp_path / "result.json", RESULT)
-    assert read_result(tmp_path, hint="") == RESULT
+    assert RunFolder(tmp_path).read_result(hint="") == RESULT
 
-    write_result(tmp_path, RESULT)
+    RunFolder(tmp_path).write_result(RESULT)
     assert json.loads((tmp_path / "result.json").read_bytes()) == {"format": FORMAT, **RESULT}
-    assert read_result(tmp_path, hint="") == RESULT
+    assert RunFolder(tmp_path).read_result(hint="") == RESULT
 
 
 def test_a_result_of_an_unknown_format_is_refused(tmp_path):
     write_json(tmp_path / "result.json", {"format": FORMAT + 1, **RESULT})
     with pytest.raises(ArtifactError, match=r"result\.json"):
-        read_result(tmp_path, hint="")
+        RunFolder(tmp_path).read_result(hint="")
