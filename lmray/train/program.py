@@ -201,13 +201,22 @@ def train(
     if federated_round is not None:
         until = federated_round.end_step
 
-    def attempt(plan: TrainPlan, micro_batch: int) -> Result:
+    # After running out of memory, `handle_oom` either raises or lets the next attempt take less.
+    planned_job = job.with_planned(planned.settings)
+    while True:
+        micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(planned_job, ctx))
+        if planned.keeps_attention:
+            planned = ctx.broadcast_from_rank0(partial(_choose_recomputation, job, planned, ctx))
         options = _TrainerOptions(micro_batch, until, callbacks, promote, federated_round, hand_over)
-        if record is not None:
-            return _end_again(job, plan, prepared, ctx, record, options, handover, started=started)
-        return _fit_and_end(job, plan, prepared, ctx, options, started=started)
-
-    return _retry_with_less_memory(attempt, job, planned, prepared, ctx)
+        try:
+            with allow_tf32() if job.train.tf32 else nullcontext():
+                if record is None:
+                    return _fit_and_end(job, planned, prepared, ctx, options, started=started)
+                return _end_again(job, planned, prepared, ctx, record, options, handover, started=started)
+        except StepOutOfMemoryError as error:
+            oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank, keeps_attention=planned.keeps_attention)
+        # Handled outside `except`, where the traceback would keep the model in memory.
+        handle_oom(planned_job, planned, prepared, ctx, oom)
 
 
 def _prepare_rank(
@@ -241,31 +250,6 @@ def _check_start(
     return record
 
 
-def _retry_with_less_memory(
-    attempt: Callable[[TrainPlan, int], Result],
-    job: TrainJob,
-    plan: TrainPlan,
-    prepared: PreparedTraining,
-    ctx: RunContext,
-) -> Result:
-    """Calls `attempt` with a plan and the rows of a micro-batch, until it no longer runs out of memory. Collective."""
-    planned_job = job.with_planned(plan.settings)
-
-    # After running out of memory, `handle_oom` either raises or lets the next attempt take less.
-    while True:
-        micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(planned_job, ctx))
-        if plan.keeps_attention:
-            plan = ctx.broadcast_from_rank0(partial(_choose_recomputation, job, plan, ctx))
-        matmul_precision = allow_tf32() if job.train.tf32 else nullcontext()
-        try:
-            with matmul_precision:
-                return attempt(plan, micro_batch)
-        except StepOutOfMemoryError as error:
-            oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank, keeps_attention=plan.keeps_attention)
-        # Handled outside `except`, where the traceback would keep the model in memory.
-        handle_oom(planned_job, plan, prepared, ctx, oom)
-
-
 def _fit_and_end(
     job: TrainJob,
     plan: TrainPlan,
@@ -290,32 +274,38 @@ def _fit_and_end(
         options.federated_round.begin(trainer)
     ctx.begin_attempt(trainer.last_logged_step)
     prepare_s = time.time() - started
+
+    result = None  # what the callbacks get after an error
+    try:
+        if _fit(trainer, options.federated_round):
+            result = _save_and_end(trainer, recovery, options, AttemptTimes(started, time.time(), prepare_s))
+        else:
+            result = _make_stopped_result(ctx, started)
+    except EvaluationStoppedError:
+        result = _make_stopped_result(ctx, started)
+    finally:
+        for callback in trainer.callbacks:
+            callback.on_run_end(result)
+    return result
+
+
+def _save_and_end(trainer: Trainer, recovery: Recovery | None, options: _TrainerOptions, times: AttemptTimes) -> Result:
+    """Saves and frees the trained model, and ends the run from the saved files. Raises EvaluationStoppedError."""
+    ctx = trainer.ctx
+    on_shards = has_sharded_tasks(trainer.job, trainer.plan.loading)
+    record = _save_training(trainer, recovery, options, on_shards=on_shards)
+    if record is None:  # rank 0 needs this rank no more
+        return Result("succeeded", str(ctx.folder))
+
     is_site = options.federated_round is not None
+    run = TrainedRun(trainer.job, trainer.plan, trainer.prepared, ctx, record, is_site=is_site)
+    result = end_run(run, times, on_shards=on_shards, hand_over=options.hand_over)
 
-    def work() -> Result:
-        if not _fit(trainer, options.federated_round):
-            return _make_stopped_result(ctx, started)
-        times = AttemptTimes(started, time.time(), prepare_s)
-
-        on_shards = has_sharded_tasks(job, plan.loading)
-        record = _save_training(trainer, recovery, options, on_shards=on_shards)
-        if record is None:  # rank 0 needs this rank no more
-            return Result("succeeded", str(ctx.folder))
-
-        run = TrainedRun(job, plan, prepared, ctx, record, is_site=is_site)
-        result = end_run(run, times, on_shards=on_shards, hand_over=options.hand_over)
-
-        # A job with callbacks gets its record only now. Another ending needs the losses, which the result lacks.
-        if (
-            ctx.rank == 0
-            and not is_site
-            and result.status == "succeeded"
-            and not (ctx.folder / RunFolder.TRAINED).is_file()
-        ):
-            _save_record(record, ctx)
-        return result
-
-    return _tell_outcome(trainer.callbacks, work, ctx, started)
+    # A job with callbacks gets its record only now. Another ending needs the losses, which the result does not have.
+    has_ended = ctx.rank == 0 and result.status == "succeeded"
+    if has_ended and not is_site and not (ctx.folder / RunFolder.TRAINED).is_file():
+        _save_record(record, ctx)
+    return result
 
 
 def _end_again(
@@ -341,30 +331,21 @@ def _end_again(
         times = handover.continue_times(started, ctx.world_size)
 
     remove_leftovers(ctx)
-    trackers: list[TrainerCallback] = []
+    run = TrainedRun(job, plan, prepared, ctx, record)
+    on_shards = handover is None and has_sharded_tasks(job, plan.loading)
+    tracking = None
     if ctx.rank == 0:
         tracking = _make_tracking_callback(job, plan, ctx)
         tracking.start()
-        trackers.append(tracking)
 
-    run = TrainedRun(job, plan, prepared, ctx, record)
-    on_shards = handover is None and has_sharded_tasks(job, plan.loading)
-    work = partial(end_run, run, times, on_shards=on_shards, hand_over=options.hand_over)
-    return _tell_outcome(trackers, work, ctx, started)
-
-
-def _tell_outcome(
-    callbacks: Sequence[TrainerCallback], work: Callable[[], Result], ctx: RunContext, started: float
-) -> Result:
-    """Returns the result of `work`, which the callbacks get too."""
-    result = None  # what the callbacks get after an error
+    result = None  # what the trackers get after an error
     try:
-        result = work()
+        result = end_run(run, times, on_shards=on_shards, hand_over=options.hand_over)
     except EvaluationStoppedError:
         result = _make_stopped_result(ctx, started)
     finally:
-        for callback in callbacks:
-            callback.on_run_end(result)
+        if tracking is not None:
+            tracking.on_run_end(result)
     return result
 
 
