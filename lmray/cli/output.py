@@ -10,7 +10,7 @@ import os
 import sys
 import traceback
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -21,6 +21,7 @@ import typer
 from lmray.common.logs import print_line
 from lmray.common.redaction import redact_urls
 from lmray.errors import ConfigError, LmrayError
+from lmray.evaluate.metric_table import format_table as format_table
 
 TrustRemoteCode = Annotated[
     bool,
@@ -145,16 +146,6 @@ def emit(value: dict[str, Any], text: str, *, as_json: bool) -> None:
 def clean_stdout(enabled: bool) -> AbstractContextManager[object]:
     """If `enabled`, redirects stdout to stderr within the block, so that libraries cannot corrupt the result."""
     return redirect_stdout(sys.stderr) if enabled else nullcontext()
-
-
-def format_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Aligned columns, never truncated, so that programs can parse them too."""
-    from rich.cells import cell_len
-
-    lines = [list(head), *([str(cell) for cell in row] for row in rows)]
-    widths = [max(cell_len(line[column]) for line in lines) for column in range(len(head))]
-    padded = ([cell + " " * (size - cell_len(cell)) for cell, size in zip(line, widths, strict=True)] for line in lines)
-    return "\n".join("  ".join(line).rstrip() for line in padded)
 
 
 def format_yaml(value: object) -> str:

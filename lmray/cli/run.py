@@ -38,10 +38,10 @@ from lmray.store.storage.target import needs_local_option
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from lmray.cli.summary import StoreAccess
     from lmray.context import Result
     from lmray.job import Job
     from lmray.launcher.command_line import CommandLine
+    from lmray.launcher.summary import StoreAccess
     from lmray.launcher.supervisor import ExitInfo
     from lmray.launcher.tracker import JobTracker
     from lmray.on_ray.jobs.queue import Submission
@@ -118,7 +118,7 @@ def run_job_file(
 
 def _find_store_access(storage: str | None) -> StoreAccess:
     """How the user's next command reaches the store of a job that has run in this process."""
-    from lmray.cli.summary import StoreAccess
+    from lmray.launcher.summary import StoreAccess
 
     options = ["--store", storage] if storage else []
     if _is_in_job_log():  # Ray does not tell a job the address that it was submitted to
@@ -333,7 +333,7 @@ def print_result_and_exit(
     if not as_json and has_terminal_output():
         print_summary(result, access)
     elif not as_json and _is_in_job_log():
-        from lmray.cli.summary import format_summary
+        from lmray.launcher.summary import format_summary
 
         summary = format_summary(result, access, width=MAX_SUMMARY_WIDTH)
         # A script that looks for a line, such as the artifact's, must not find it twice.
@@ -347,7 +347,7 @@ def print_result_and_exit(
 
 
 def print_summary(result: Result, access: StoreAccess | None, *, to_stderr: bool = False) -> None:
-    from lmray.cli.summary import format_summary
+    from lmray.launcher.summary import format_summary
 
     width = min(shutil.get_terminal_size((MAX_SUMMARY_WIDTH, 24)).columns, MAX_SUMMARY_WIDTH)
     lines = [""]

@@ -19,8 +19,8 @@ from lmray.launcher.command_line import submit_as
 from lmray.store.storage.target import Need, find_target, format_local_option, get_named_cluster
 
 if TYPE_CHECKING:
-    from lmray.cli.summary import StoreAccess
     from lmray.context import Result
+    from lmray.launcher.summary import StoreAccess
     from lmray.on_ray.jobs.submission import Run
 
 RESULT_START = '{"status": "'
@@ -99,7 +99,7 @@ def _is_default_cluster(address: str, need: Need, store: str | None = None) -> b
 
 def find_cluster_access(address: str | None, storage: str | None) -> StoreAccess:
     """How the user's next command reaches the store of a job that was submitted to `address`."""
-    from lmray.cli.summary import StoreAccess
+    from lmray.launcher.summary import StoreAccess
 
     options = ["--store", storage] if storage else []
     address = address or get_named_cluster(os.environ)  # a command on a store does not read Ray's variables

@@ -1,11 +1,21 @@
-"""Metrics and their differences as text. The client prints results with it, so it imports no library."""
+"""Tables, metrics and their differences as text. The client prints results with it, so it imports no heavy library."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from lmray.store.metrics.names import ANSWER_SHARES
+
+
+def format_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    """Aligned columns, never truncated, so that programs can parse them too."""
+    from rich.cells import cell_len
+
+    lines = [list(head), *([str(cell) for cell in row] for row in rows)]
+    widths = [max(cell_len(line[column]) for line in lines) for column in range(len(head))]
+    padded = ([cell + " " * (size - cell_len(cell)) for cell, size in zip(line, widths, strict=True)] for line in lines)
+    return "\n".join("  ".join(line).rstrip() for line in padded)
 
 
 def format_delta(delta: Mapping[str, float]) -> str:

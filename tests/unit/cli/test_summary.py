@@ -15,9 +15,9 @@ import typer
 
 from lmray.cli.run import JOB_VARIABLE, format_result, print_result_and_exit, run_to_completion
 from lmray.cli.submit import find_cluster_access, follow_and_exit, print_logs, print_submitted
-from lmray.cli.summary import StoreAccess, format_summary
 from lmray.context import Result
 from lmray.errors import RemoteError
+from lmray.launcher.summary import StoreAccess, format_summary
 from lmray.launcher.tracker import reporting_to
 from lmray.on_ray.serve_state import AdapterStatus, DeploymentStatus, EndpointStatus
 from lmray.store.storage.target import SavedCluster

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from lmray.cli.summary import StoreAccess, format_summary
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext, Result
 from lmray.job import PipelineJob, SweepJob
+from lmray.launcher.summary import StoreAccess, format_summary
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl

@@ -6,7 +6,6 @@ import json
 
 import pytest
 
-from lmray.cli.summary import format_summary
 from lmray.components.rewards.base import RewardInput
 from lmray.components.rewards.json_match import JsonMatch as JsonReward
 from lmray.components.tasks.json_match import JsonMatch
@@ -22,6 +21,7 @@ from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.served_answers import ChatReply, ScoredRows, compare_answers
 from lmray.federate.outcome import _average_metrics
 from lmray.job.graph import list_metrics
+from lmray.launcher.summary import format_summary
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from lmray.cli.summary import StoreAccess, format_summary
 from lmray.components.tasks.accuracy import Accuracy
 from lmray.components.tasks.exact_match import ExactMatch
 from lmray.components.tasks.loss import Loss
@@ -27,6 +26,7 @@ from lmray.evaluate.suspect_labels import (
     save_suspect_labels,
 )
 from lmray.launcher.command_line import CommandLine
+from lmray.launcher.summary import StoreAccess, format_summary
 from lmray.models.vision.image import Image
 from lmray.store.runs.layout import list_foreign_files
 

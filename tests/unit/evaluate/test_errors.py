@@ -11,7 +11,6 @@ import pytest
 
 from lmray.api.location import Location
 from lmray.api.results import JobResult
-from lmray.cli.summary import StoreAccess, format_summary
 from lmray.components.tasks.base import ScoredExample
 from lmray.components.tasks.loss import Loss
 from lmray.data.base import Example
@@ -28,6 +27,7 @@ from lmray.evaluate.evaluator import EvalData, TargetResult
 from lmray.evaluate.row_changes import compare_rows
 from lmray.evaluate.scored_rows import list_scored_examples
 from lmray.job import EvaluateArgs
+from lmray.launcher.summary import StoreAccess, format_summary
 
 ARGS = EvaluateArgs()
 TEXTS = ["=1+1", "-5", "007", "NA", "", "'=kept", " @x", "\tx", 'a "b",\r\nc', "<script>青\u2028", "1e3", "null"]

@@ -8,7 +8,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from lmray.cli.summary import format_summary
 from lmray.components.tasks.accuracy import Accuracy
 from lmray.components.tasks.base import ScoredExample
 from lmray.config import dump
@@ -20,6 +19,7 @@ from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.group_scores import GROUPS_FILE
 from lmray.evaluate.groups import check_group_columns, save_group_scores
 from lmray.job import EvaluateJob
+from lmray.launcher.summary import format_summary
 from lmray.store.runs.layout import list_foreign_files
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.record import read_record

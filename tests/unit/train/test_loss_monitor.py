@@ -8,10 +8,10 @@ import math
 import pytest
 from safetensors.torch import load_file
 
-from lmray.cli.summary import format_summary
 from lmray.errors import ConfigError, DivergenceError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainArgs
+from lmray.launcher.summary import format_summary
 from lmray.store.metrics.events import read_events
 from lmray.store.runs import checkpoints
 from lmray.store.storage.store import run_folder

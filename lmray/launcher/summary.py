@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from lmray.cli.output import format_table
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes, human_count, human_seconds
 from lmray.evaluate.baseline_report import format_next_run, list_baseline_facts, list_next_runs
@@ -19,7 +18,13 @@ from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.evaluate.group_scores import describe_worst_groups
 from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.hosted.usage import describe_usage
-from lmray.evaluate.metric_table import describe_answer_shares, format_delta, format_name, list_compared_metrics
+from lmray.evaluate.metric_table import (
+    describe_answer_shares,
+    format_delta,
+    format_name,
+    format_table,
+    list_compared_metrics,
+)
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.store.metrics.names import ANSWER_SHARES, SEEN_ROWS, get_metric
 
