@@ -166,7 +166,7 @@ class Result:
             fields["details"] = dict(self.details)
         return fields
 
-    def with_run_folder(self, folder: Path) -> Result:
+    def with_run_folder(self, folder: Path | str) -> Result:
         """Returns a copy whose paths lie in the run folder `folder`, for a result that another machine wrote."""
 
         def relocate(value: object) -> object:

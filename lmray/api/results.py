@@ -6,7 +6,7 @@ import math
 import re
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from html import escape
 from pathlib import Path
 from statistics import fmean
@@ -15,10 +15,12 @@ from urllib.parse import quote
 
 from lmray.api.location import Location
 from lmray.common.redaction import redact_urls
-from lmray.common.units import human_bytes, human_seconds
+from lmray.config.reader import parse_value
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError, LmrayError
+from lmray.evaluate.baseline_report import NextRun
 from lmray.evaluate.error_table import ERROR_SHEETS, name_table_file, parse_error_table
+from lmray.launcher.summary import Line, StoreAccess, Summary, summarize
 from lmray.store.metrics.events import read_events
 from lmray.store.runs.event_segments import EVENTS, read_event_log
 from lmray.store.storage.store import open_store
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 
     from lmray.on_ray.tune.driver import SweepResult
 
+SUMMARY_WIDTH = 100
 CURVE_COLORS = {"train.loss": "#1f4e8c", "eval.loss": "#c8502d"}
 MAX_POINTS = 300
 """A longer curve is averaged down to this many points, since the notebook's file holds every point."""
@@ -61,7 +64,7 @@ class Plan:
 
 
 class JobResult(Result):
-    """A job's result, which also knows the job's store. A notebook shows it as a table with the loss curve."""
+    """A job's result, which also knows its store. It prints as the run's summary; a notebook adds the loss curve."""
 
     # These are neither fields nor in `__dict__`, so that `asdict` and `vars` give what they give for a `Result`.
     __slots__ = ("_history", "_original", "location")
@@ -182,32 +185,14 @@ class JobResult(Result):
             download_run_files(run, [name], Path(scratch), address=self.location.address, store=self.location.store)
             return read_events(Path(scratch, name))
 
-    def _repr_html_(self) -> str:
-        rows = [
-            ("status", f"{self.status} in {human_seconds(self.seconds)}"),
-            ("artifact", self.artifact or "none"),
-            ("run", self.run),
-            ("store", str(self.location)),
-        ]
-        for key, label in (("warnings", "warning"), ("failed", "failed"), ("worse", "regressed")):
-            rows += [(label, str(text)) for text in self.details.get(key, ())]
-        if failures := self.details.get("failures"):
-            num_failed = sum(len(group["trials"]) for group in failures)
-            rows.append(("failed", f"{num_failed} of {self.details['trials']} trials; the sweep's report says why"))
-        rows += [(f"best {key}", _format_value(value)) for key, value in self.details.get("values", {}).items()]
-        rows += [(f"step {name}", step["state"]) for name, step in self.details.get("steps", {}).items()]
-        rows += self._list_metrics()
-        return _render_table(rows) + self._render_curve()
+    def _summarize(self) -> Summary:
+        return summarize(self, PythonAccess(self.location))
 
-    def _list_metrics(self) -> list[tuple[str, str]]:
-        """Returns each metric's name and text, scores first. The base model's value follows the tuned model's value."""
-        names = sorted(self.metrics, key=lambda name: not name.startswith("eval."))
-        texts = {name: _format_metric(name, self.metrics[name]) for name in names}
-        for name in self.metrics:
-            tuned = f"eval.{name.removeprefix('base.')}"
-            if name.startswith("base.") and tuned in texts:
-                texts[tuned] += f" (base model: {texts.pop(name)})"
-        return list(texts.items())
+    def _repr_html_(self) -> str:
+        return self._summarize().render_html() + self._render_curve()
+
+    def __repr__(self) -> str:
+        return "\n".join(self._summarize().format_text(SUMMARY_WIDTH))
 
     def _render_curve(self) -> str:
         has_trained = self.artifact or self.status == "stopped" or self.details.keys() & {"run_key", "best"}
@@ -217,6 +202,55 @@ class JobResult(Result):
             return draw_losses(self.history)
         except (LmrayError, OSError) as error:
             return f"<pre>The curve cannot be read: {escape(str(error))}</pre>"
+
+
+@dataclass(frozen=True)
+class PythonAccess:
+    """Words a summary's steps as calls. They name the job `job` and its result `result`, as the manual does."""
+
+    location: Location
+
+    def suggest_run(self, result: Result, next_run: NextRun) -> Line:
+        overrides = next_run["overrides"]
+        if self.location.address is None:
+            arguments = [f"{result.run}/job.yaml", *(f"{key}={value}" for key, value in overrides.items())]
+            call = f"lmray.run(lmray.load({', '.join(map(repr, arguments))}))"
+        else:  # the run's job file is on the cluster
+            changes = {key: parse_value(value, key) for key, value in overrides.items()}
+            call = f"lmray.submit(job.changed({changes!r}), address={self.location.address!r}).result()"
+        return Line("try", f"to {next_run['purpose']}:", call)
+
+    def suggest_files(self, result: Result) -> list[Line]:
+        lines = []
+        for line in self._make_shell_access().suggest_report(result):
+            if line.label == "download":  # Python has no function for it, and `!` runs a command in a notebook
+                line = replace(line, code=f"!{line.code}")
+            lines.append(line)
+
+        sheets = result.details.get(ERROR_SHEETS, {})
+        for target in sheets:
+            argument = repr(target) if "targets" in result.details else ""
+            lines.append(Line("errors", code=f"result.read_errors({argument})"))
+        return lines
+
+    def suggest_promotion(self, artifact: str) -> str:
+        return f"{self.suggest_inspection(artifact)}.promote('production')"
+
+    def suggest_inspection(self, artifact: str) -> str:
+        arguments = [repr(artifact)]
+        if self.location.address is not None:
+            arguments.append(f"address={self.location.address!r}")
+        if self.location.store is not None:
+            arguments.append(f"store={self.location.store!r}")
+        return f"lmray.open_model({', '.join(arguments)})"
+
+    def _make_shell_access(self) -> StoreAccess:
+        if self.location.address is None:
+            return StoreAccess()
+        options = ["--address", self.location.address]
+        if self.location.store is not None:
+            options += ["--store", self.location.store]
+        return StoreAccess(options, is_remote=True)
 
 
 def draw_losses(events: Sequence[Mapping[str, Any]]) -> str:
@@ -259,16 +293,6 @@ def _list_points(events: Sequence[Mapping[str, Any]], name: str) -> list[tuple[f
 
 def _list_values(result: Result) -> list[Any]:
     return [getattr(result, one.name) for one in fields(Result)]
-
-
-def _format_metric(name: str, value: float) -> str:
-    if name.endswith("bytes"):
-        return human_bytes(value)
-    return f"{value:,}" if isinstance(value, int) else _format_value(value)
-
-
-def _format_value(value: object) -> str:
-    return f"{value:.6g}" if isinstance(value, float) else str(value)
 
 
 def _render_span(span: Mapping[str, Any]) -> str:

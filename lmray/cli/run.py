@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from lmray.context import Result
     from lmray.job import Job
     from lmray.launcher.command_line import CommandLine
-    from lmray.launcher.summary import StoreAccess
+    from lmray.launcher.summary import StoreAccess, Summary
     from lmray.launcher.supervisor import ExitInfo
     from lmray.launcher.tracker import JobTracker
     from lmray.on_ray.jobs.queue import Submission
@@ -54,8 +54,8 @@ EXIT_CODES = {"succeeded": 0, "already-done": 0, "failed": 1, "stopped": 130}
 MAX_SUMMARY_WIDTH = 100
 MAX_KEPT_WARNINGS = 50
 """How many of a run's warnings its result gets. A long run may warn at every step."""
-COLORS = {"succeeded": "green", "already-done": "green", "failed": "red", "regressed": "red", "warning": "yellow"}
-"""By the first word of a summary's line."""
+COLORS = {"good": "green", "warn": "yellow", "bad": "red"}
+"""By the tone of a summary's line."""
 
 
 def run(
@@ -333,9 +333,9 @@ def print_result_and_exit(
     if not as_json and has_terminal_output():
         print_summary(result, access)
     elif not as_json and _is_in_job_log():
-        from lmray.launcher.summary import format_summary
+        from lmray.launcher.summary import summarize
 
-        summary = format_summary(result, access, width=MAX_SUMMARY_WIDTH)
+        summary = summarize(result, access).format_text(MAX_SUMMARY_WIDTH)
         # A script that looks for a line, such as the artifact's, must not find it twice.
         others = [line for line in format_result(result) if not line or line not in summary]
         print("\n".join([*others, "", *summary]), flush=True)
@@ -347,16 +347,24 @@ def print_result_and_exit(
 
 
 def print_summary(result: Result, access: StoreAccess | None, *, to_stderr: bool = False) -> None:
-    from lmray.launcher.summary import format_summary
+    from lmray.launcher.summary import summarize
+
+    text = format_for_terminal(summarize(result, access))
+    typer.echo(f"\n{text}", err=to_stderr)  # it removes the colors outside a terminal
+
+
+def format_for_terminal(summary: Summary) -> str:
+    """`summary` in the terminal's width, with colors."""
+    from lmray.launcher.summary import TONES
 
     width = min(shutil.get_terminal_size((MAX_SUMMARY_WIDTH, 24)).columns, MAX_SUMMARY_WIDTH)
-    lines = [""]
-    for line in format_summary(result, access, width=max(width, 40)):
+    lines = []
+    for line in summary.format_text(max(width, 40)):
         word = line.partition(" ")[0]
-        if word in COLORS and not os.environ.get("NO_COLOR"):
-            line = typer.style(word, fg=COLORS[word], bold=True) + line.removeprefix(word)
+        if word in TONES and not os.environ.get("NO_COLOR"):
+            line = typer.style(word, fg=COLORS[TONES[word]], bold=True) + line.removeprefix(word)
         lines.append(line)
-    typer.echo("\n".join(lines), err=to_stderr)  # it removes the colors outside a terminal
+    return "\n".join(lines)
 
 
 def format_result(result: Result) -> list[str]:

@@ -11,7 +11,8 @@ from lmray.cli.output import format_table, format_yaml, print_stderr
 from lmray.cli.run import format_result
 from lmray.common.redaction import redact_urls
 from lmray.context import Result
-from lmray.errors import ArtifactError, ConfigError
+from lmray.errors import ConfigError
+from lmray.launcher.summary import read_stored_result
 from lmray.store.metrics import page
 from lmray.store.runs.event_segments import read_event_log
 from lmray.store.runs.listing import parse_file, parse_last_event
@@ -81,7 +82,7 @@ def read_kind(store: Store, prefix: str) -> str:
 def read_report(store: Store, prefix: str) -> RunReport:
     """Reads only the few files that it needs: a run in a bucket may have gigabytes of rows."""
     job = _read_document(store, f"{prefix}/job.yaml")
-    result = _read_result(store, prefix)
+    result = read_stored_result(store, prefix)
     if result is not None:
         metrics = result.metrics
     else:
@@ -103,26 +104,6 @@ def read_report(store: Store, prefix: str) -> RunReport:
         result=result,
         sweep=_describe_sweep(store, prefix) if is_search else None,
         page_key=page_key,
-    )
-
-
-def _read_result(store: Store, prefix: str) -> Result | None:
-    """None if the run has not ended. Raises ArtifactError if its result is damaged."""
-    key = f"{prefix}/result.json"
-    content = store.get(key)
-    if content is None:
-        return None
-
-    fields = redact_urls(parse_file(key, content))
-    if "status" not in fields:
-        raise ArtifactError(f"{store.location}/{key}", "is damaged", hint="remove it, and run the job again")
-    return Result(
-        status=fields["status"],
-        run=f"{store.location}/{prefix}",
-        artifact=fields.get("artifact"),
-        metrics=fields.get("metrics", {}),
-        seconds=fields.get("seconds", 0.0),
-        details=fields.get("details", {}),
     )
 
 

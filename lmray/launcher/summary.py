@@ -1,6 +1,7 @@
-"""The summary that a run ends with: its answer on half a screen. The client prints it, so it imports no library.
+"""The summary of a run: its answer on half a screen, for a terminal, a notebook and the console.
 
-Scripts read `--json` or the lines of `lmray.cli.run.format_result`, so this layout is free to change.
+The client prints it, so it imports no heavy library. Scripts read `--json` or the lines of
+`lmray.cli.run.format_result`, so this layout is free to change.
 """
 
 from __future__ import annotations
@@ -8,12 +9,15 @@ from __future__ import annotations
 import shlex
 import textwrap
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from dataclasses import asdict, dataclass, replace
+from html import escape
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes, human_count, human_seconds
-from lmray.evaluate.baseline_report import format_next_run, list_baseline_facts, list_next_runs
+from lmray.context import Result
+from lmray.errors import ArtifactError
+from lmray.evaluate.baseline_report import NextRun, format_next_run, list_baseline_facts, list_next_runs
 from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.evaluate.group_scores import describe_worst_groups
 from lmray.evaluate.headline import choose_headline_metric
@@ -27,15 +31,30 @@ from lmray.evaluate.metric_table import (
 )
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.store.metrics.names import ANSWER_SHARES, SEEN_ROWS, get_metric
+from lmray.store.runs.listing import parse_file
+from lmray.store.runs.results import RESULT
+from lmray.store.upgrade.run_files import upgrade_record
 
 if TYPE_CHECKING:
-    from lmray.context import Result
     from lmray.launcher.command_line import CommandLine
+    from lmray.store.storage.store import Store
 
+Tone = Literal["good", "warn", "bad"]
 LABEL_WIDTH = 10
 MAX_SCORES = 5
 MAX_WARNINGS = 3
 MAX_WARNING_LINES = 3
+TONES: dict[str, Tone] = {
+    "succeeded": "good",
+    "already-done": "good",
+    "failed": "bad",
+    "regressed": "bad",
+    "worse": "bad",
+    "warning": "warn",
+}
+"""By a status or by the label of a line."""
+HTML_COLORS = {"good": "#2e9150", "warn": "#b9770e", "bad": "#d9453d"}
+"""They can be read on a light page and on a dark page."""
 FACTS = {
     "trained": {
         "train.steps": "{} steps",
@@ -62,65 +81,97 @@ Intervals = Mapping[str, Mapping[str, float]]
 
 
 @dataclass(frozen=True)
-class StoreAccess:
-    """How the commands that a summary suggests reach the run's store from the user's shell."""
+class Table:
+    """A run's scores."""
 
-    options: Sequence[str] = ()
-    is_remote: bool = False
-    """Whether the run's paths are on a cluster, and not on the user's machine."""
-    comment: str = ""
-    """What the user may have to add to `options`."""
-    command: CommandLine | None = None
-    """The user's command that has started the run, if it is known."""
-
-    def format_command(self, *words: str) -> str:
-        command = redact_urls(shlex.join(["lmray", *words, *self.options]))
-        return f"{command}  # {self.comment}" if self.comment else command
+    head: Sequence[str] = ()
+    rows: Sequence[Sequence[str]] = ()
+    notes: Sequence[str] = ()
+    """The sentences below the rows. A learning curve has only these."""
 
 
-def format_status(result: Result) -> str:
-    return f"{result.status} in {human_seconds(result.seconds)}"
+@dataclass(frozen=True)
+class Line:
+    """A fact. Without a label, it continues the line before it."""
+
+    label: str
+    text: str = ""
+    code: str = ""
+    """A path, a command or a call, which follows `text`. It is never wrapped, so that it can be copied."""
 
 
-def format_summary(result: Result, access: StoreAccess | None, *, width: int) -> list[str]:
-    """The lines of the summary. Sentences are wrapped at `width`; paths and commands never are, so they can be copied.
-    Without `access`, no command is suggested."""
-    status = format_status(result) if result.seconds else result.status
-    blocks = [[status], _tabulate_answer(result, width)]
+@dataclass(frozen=True)
+class Summary:
+    """What a person reads of a run. Every text in it may be a user's."""
 
-    facts = _format_baselines(result, access, width)
-    for label, text in [*_list_facts(result), *_list_problems(result)]:
-        facts += _wrap(label, text, width)
-    facts += _format_warnings(result, width)
-    facts += [f"{label:<{LABEL_WIDTH}}{text}" for label, text in _list_outputs(result, access)]
-    blocks.append(facts)
-    return "\n\n".join("\n".join(block) for block in blocks if block).splitlines()
+    status: str
+    table: Table
+    lines: Sequence[Line]
+
+    def format_text(self, width: int) -> list[str]:
+        """The lines for a terminal, with sentences wrapped at `width`, and only the first warnings."""
+        table = []
+        if self.table.rows:
+            table = format_table(self.table.head, self.table.rows).splitlines()
+        for note in self.table.notes:
+            table += textwrap.wrap(note, width)
+
+        facts = []
+        num_warnings = sum(line.label == "warning" for line in self.lines)
+        num_passed = 0
+        for line in self.lines:
+            if line.label != "warning":
+                facts += _format_line(line, width)
+                continue
+            num_passed += 1
+            if num_passed <= MAX_WARNINGS:
+                facts += _wrap(line.label, line.text, width, MAX_WARNING_LINES)
+            elif num_passed == num_warnings:
+                facts += _wrap("", f"and {num_warnings - MAX_WARNINGS} more, in the log and in `--json`", width)
+
+        blocks = [[self.status], table, facts]
+        return "\n\n".join("\n".join(block) for block in blocks if block).splitlines()
+
+    def render_html(self) -> str:
+        """The HTML for a notebook. It has no style sheet, which would apply to the whole page."""
+        parts = [f"<p>{_render_label(self.status)}</p>"]
+        if self.table.rows:
+            rows = [_render_row(list(map(_render_label, self.table.head)))]
+            rows += [_render_row(list(map(escape, row))) for row in self.table.rows]
+            parts.append(_render_table(rows))
+        parts += [f"<p>{escape(note)}</p>" for note in self.table.notes]
+
+        rows = []
+        for line in self.lines:
+            contents = [escape(line.text)]
+            if line.code:
+                contents.append(f"<code>{escape(line.code)}</code>")
+            rows.append(_render_row([_render_label(line.label), "<br>".join(filter(None, contents))]))
+        parts.append(_render_table(rows))
+
+        # Without these classes, Jupyter would typeset the text between two dollar signs as a formula.
+        return f'<div class="tex2jax_ignore mathjax_ignore">{"".join(parts)}</div>'
+
+    def to_json(self) -> dict[str, Any]:
+        """The summary for the console, whose policy forbids HTML from text. A browser has no use for the server's paths
+        and commands, so their lines are left out."""
+        lines = []
+        for line in self.lines:
+            if not line.code:
+                lines.append({"label": line.label, "text": line.text, "tone": TONES.get(line.label)})
+        return {"status": self.status, "table": asdict(self.table), "lines": lines}
 
 
-def _format_baselines(result: Result, access: StoreAccess | None, width: int) -> list[str]:
-    """The comparison with the baselines, and the command to try if the model does not beat them."""
-    lines = [line for label, text in list_baseline_facts(result) for line in _wrap(label, text, width)]
-    baselines = result.details.get("baselines", {})
-    if access is None or not baselines.get("scores"):
-        return lines
+def _format_line(line: Line, width: int) -> list[str]:
+    if not line.text:
+        return [f"{line.label:<{LABEL_WIDTH - 1}} {line.code}"]
 
-    for next_run in list_next_runs(baselines):
-        purpose = f"to {next_run['purpose']}"
-        if access.command is not None:
-            command = redact_urls(access.command.format(next_run["overrides"]))
-        elif access.is_remote:
-            purpose += ", submit the job again with"
-            command = shlex.join(f"{key}={value}" for key, value in next_run["overrides"].items())
-        else:
-            command = format_next_run(result.run, next_run)
-        lines += _wrap("try", f"{purpose}:\n{command}", width)
-    return lines
+    # An error has its hint, which may be a command, on a line of its own.
+    sentence, *unwrapped = line.text.splitlines() + line.code.splitlines()
+    return _wrap(line.label, sentence, width) + [" " * LABEL_WIDTH + text.strip() for text in unwrapped]
 
 
 def _wrap(label: str, text: str, width: int, max_lines: int | None = None) -> list[str]:
-    if "\n" in text and max_lines is None:  # an error has its hint, which may be a command, on a line of its own
-        first, _, rest = text.partition("\n")
-        return [*_wrap(label, first, width), *(" " * LABEL_WIDTH + line.strip() for line in rest.splitlines())]
     return textwrap.wrap(
         " ".join(text.split()),
         width,
@@ -133,19 +184,155 @@ def _wrap(label: str, text: str, width: int, max_lines: int | None = None) -> li
     )
 
 
-def _tabulate_answer(result: Result, width: int) -> list[str]:
+def _render_label(text: str) -> str:
+    tone = TONES.get(text.partition(" ")[0])
+    color = HTML_COLORS[tone] if tone else "inherit"
+    return f'<b style="color:{color};white-space:nowrap">{escape(text)}</b>'
+
+
+def _render_row(cells: Sequence[str]) -> str:
+    """`cells` are HTML. Without the style, Jupyter would align them to the right."""
+    style = "text-align:left;vertical-align:top;white-space:pre-wrap;overflow-wrap:anywhere"
+    return "<tr>" + "".join(f'<td style="{style}">{cell}</td>' for cell in cells) + "</tr>"
+
+
+def _render_table(rows: Sequence[str]) -> str:
+    return f'<table style="margin:0 0 1em">{"".join(rows)}</table>'
+
+
+class Access(Protocol):
+    """Words the steps that a summary suggests, so that they work where the summary is read."""
+
+    def suggest_run(self, result: Result, next_run: NextRun) -> Line:
+        """How to train again with the changes of `next_run`."""
+        ...
+
+    def suggest_files(self, result: Result) -> list[Line]:
+        """How to read the run's report, its errors and its suspect labels."""
+        ...
+
+    def suggest_promotion(self, artifact: str) -> str: ...
+
+    def suggest_inspection(self, artifact: str) -> str: ...
+
+
+@dataclass(frozen=True)
+class StoreAccess:
+    """The `Access` of a shell: how its commands reach the run's store."""
+
+    options: Sequence[str] = ()
+    is_remote: bool = False
+    """Whether the run's paths are on a cluster or in a bucket, and not on the user's machine."""
+    comment: str = ""
+    """What the user may have to add to `options`."""
+    command: CommandLine | None = None
+    """The user's command that has started the run, if it is known."""
+
+    def suggest_run(self, result: Result, next_run: NextRun) -> Line:
+        purpose = f"to {next_run['purpose']}"
+        if self.command is not None:
+            return Line("try", f"{purpose}:", self.command.format(next_run["overrides"]))
+        if self.is_remote:
+            overrides = shlex.join(f"{key}={value}" for key, value in next_run["overrides"].items())
+            return Line("try", f"{purpose}, submit the job again with:", overrides)
+        return Line("try", f"{purpose}:", format_next_run(result.run, next_run))
+
+    def suggest_files(self, result: Result) -> list[Line]:
+        lines = self.suggest_report(result)
+        sheets = list(result.details.get(ERROR_SHEETS, {}).values())
+        lines += [Line("errors", code=f"{result.run}/{sheet}") for sheet in sheets]
+
+        if "suspects" in result.details.get("baselines", {}):
+            sheets.append(SUSPECTS_FILE)
+        if sheets and self.is_remote:
+            name = result.run.rpartition("/")[2]
+            lines.append(Line("download", code=self._format_command("runs", "download", name, *sheets, "--out", name)))
+        return lines
+
+    def suggest_report(self, result: Result) -> list[Line]:
+        if "answers" in result.details:  # batch inference writes no report
+            return []
+        page = "comparison.html" if "targets" in result.details else "report.html"
+        lines = [Line("report", code=f"{result.run}/{page}")]
+        if self.is_remote:
+            name = result.run.rpartition("/")[2]
+            lines.append(Line("download", code=self._format_command("report", name, "--out", page)))
+        return lines
+
+    def suggest_promotion(self, artifact: str) -> str:
+        return self._format_command("artifacts", "promote", artifact, "production")
+
+    def suggest_inspection(self, artifact: str) -> str:
+        return self._format_command("artifacts", "show", artifact)
+
+    def _format_command(self, *words: str) -> str:
+        command = shlex.join(["lmray", *words, *self.options])
+        return f"{command}  # {self.comment}" if self.comment else command
+
+
+def read_stored_result(store: Store, prefix: str) -> Result | None:
+    """The result of the run at `prefix`, or None if it has not ended. Raises ArtifactError if the file is damaged."""
+    key = f"{prefix}/{RESULT}"
+    content = store.get(key)
+    if content is None:
+        return None
+
+    where = f"{store.location}/{key}"
+    fields = redact_urls(upgrade_record(parse_file(key, content), where))
+    if "status" not in fields:
+        raise ArtifactError(where, "is damaged", hint="remove it, and run the job again")
+    result = Result(
+        status=fields["status"],
+        run=fields.get("run", ""),
+        artifact=fields.get("artifact"),
+        metrics=fields.get("metrics", {}),
+        seconds=fields.get("seconds", 0.0),
+        details=fields.get("details", {}),
+    )
+    folder = f"{store.location}/{prefix}"
+    if not result.run:
+        return replace(result, run=folder)
+    return result.with_run_folder(folder)  # the run may have been archived, or written on another machine
+
+
+def summarize(result: Result, access: Access | None) -> Summary:
+    """Returns the summary of `result`, without the credentials of URLs. Without `access`, it suggests no step."""
+    status = result.status
+    if result.seconds:
+        status += f" in {human_seconds(result.seconds)}"
+
+    lines = _compare_with_baselines(result, access)
+    lines += [Line(label, text) for label, text in [*_list_facts(result), *_list_problems(result)]]
+    lines += [Line("warning", text) for text in _list_warnings(result)]
+    lines += _list_outputs(result, access)
+    redacted = [Line(line.label, redact_urls(line.text), redact_urls(line.code)) for line in lines]
+
+    table = _tabulate_answer(result)
+    return Summary(status, Table(*redact_urls([table.head, table.rows, table.notes])), redacted)
+
+
+def _compare_with_baselines(result: Result, access: Access | None) -> list[Line]:
+    """The comparison with the baselines, and the runs to try if the model does not beat them."""
+    lines = [Line(label, text) for label, text in list_baseline_facts(result)]
+    baselines = result.details.get("baselines", {})
+    if access is not None and baselines.get("scores"):
+        lines += [access.suggest_run(result, next_run) for next_run in list_next_runs(baselines)]
+    return lines
+
+
+def _tabulate_answer(result: Result) -> Table:
     """The scores of a run of any kind. A result does not name its kind, so its details tell."""
     details = result.details
     intervals = details.get("intervals", {})
     if "steps" in details:
         return _tabulate_steps(details["steps"], intervals)
     if "curve" in details:
-        return textwrap.wrap(details["curve"]["summary"], width)
+        return Table(notes=[details["curve"]["summary"]])
     if "targets" in details:
         targets = {details["reference"]: details["targets"][details["reference"]], **details["targets"]}
         return _tabulate_scores(targets, intervals, details.get("deltas", {}))
     if "trials" in details:
-        return _tabulate_sweep(result, width)
+        return _tabulate_sweep(result)
 
     tuned = _select_scores(result.metrics, "eval.")
     base = _select_scores(result.metrics, "base.")
@@ -172,11 +359,11 @@ def _order_scores(targets: Mapping[str, Metrics]) -> list[str]:
 
 def _tabulate_scores(
     targets: Mapping[str, Metrics], intervals: Mapping[str, Intervals], deltas: Mapping[str, Intervals]
-) -> list[str]:
+) -> Table:
     """A table of `targets`, whose first is the reference, and a line that explains it."""
     names = _order_scores(targets)
     if not names:
-        return []
+        return Table()
     reference, *others = targets
 
     def format_cell(label: str, name: str) -> str:
@@ -200,14 +387,14 @@ def _tabulate_scores(
                 row.append(format_difference(others[0], name))
 
     bounds = [row[name] for row in (*intervals.values(), *deltas.values()) for name in shown if name in row]
-    notes = _explain_intervals(bounds)
+    remarks = _explain_intervals(bounds)
     if len(names) > len(shown):
-        notes.append(f"{len(names) - len(shown)} more in the report")
-    lines = _append_notes(format_table(head, rows), notes)
+        remarks.append(f"{len(names) - len(shown)} more in the report")
+    notes = _join_remarks(remarks)
     for label, metrics in targets.items():
         if shares := describe_answer_shares(metrics):
-            lines.append(f"answers of {label}: {shares}")
-    return lines
+            notes.append(f"answers of {label}: {shares}")
+    return Table(head, rows, notes)
 
 
 def _explain_intervals(intervals: Sequence[Mapping[str, float]]) -> list[str]:
@@ -220,17 +407,15 @@ def _explain_intervals(intervals: Sequence[Mapping[str, float]]) -> list[str]:
     return [f"in brackets: 95 % confidence intervals, from {count:,} held-out rows"]
 
 
-def _append_notes(table: str, notes: Sequence[str]) -> list[str]:
-    lines = table.splitlines()
-    if notes:
-        lines.append(f"({'; '.join(notes)})")
-    return lines
+def _join_remarks(remarks: Sequence[str]) -> list[str]:
+    """The note that has all `remarks` on a table, if there are any."""
+    return [f"({'; '.join(remarks)})"] if remarks else []
 
 
-def _tabulate_sweep(result: Result, width: int) -> list[str]:
+def _tabulate_sweep(result: Result) -> Table:
     details = result.details
     if "best" not in details:
-        return []
+        return Table()
 
     role = "best so far" if result.status == "stopped" else "winner"
     intervals = details.get("intervals", {}).get("tuned", {})
@@ -245,13 +430,15 @@ def _tabulate_sweep(result: Result, width: int) -> list[str]:
         for name, row in zip(names, rows, strict=True):
             row.insert(1, _format_score(name, baseline["metrics"], {}))
 
-    lines = _append_notes(format_table(head, rows), _explain_intervals([*intervals.values()]))
+    notes = _join_remarks(_explain_intervals([*intervals.values()]))
     if shares := describe_answer_shares(details.get("answer_shares", {})):
-        lines.append(f"answers of the {role}: {shares}")
-    return lines + textwrap.wrap(details.get("conclusion", ""), width)
+        notes.append(f"answers of the {role}: {shares}")
+    if details.get("conclusion"):
+        notes.append(details["conclusion"])
+    return Table(head, rows, notes)
 
 
-def _tabulate_steps(steps: Mapping[str, Any], intervals: Mapping[str, Intervals]) -> list[str]:
+def _tabulate_steps(steps: Mapping[str, Any], intervals: Mapping[str, Intervals]) -> Table:
     """A pipeline's steps, each with its main score."""
     rows = []
     bounds = []
@@ -269,7 +456,7 @@ def _tabulate_steps(steps: Mapping[str, Any], intervals: Mapping[str, Intervals]
         if step.get("gate") and all(verdict["passed"] for verdict in step["gate"]):
             outcome = f"{outcome}, passes its gate" if outcome else "passes its gate"
         rows.append((name, step["state"], human_seconds(step["seconds"]) if step["seconds"] else "-", outcome))
-    return _append_notes(format_table(("step", "state", "time", ""), rows), _explain_intervals(bounds))
+    return Table(("step", "state", "time", ""), rows, _join_remarks(_explain_intervals(bounds)))
 
 
 def _label(metric: str) -> str:
@@ -409,7 +596,7 @@ def _advise_against_promotion(result: Result) -> str | None:
     return "read the report, then try a higher `method.remaining` or a finer `output.quantize`"
 
 
-def _format_warnings(result: Result, width: int) -> list[str]:
+def _list_warnings(result: Result) -> list[str]:
     details = result.details
     seen = details.get("seen_rows") or {"the model": result.metrics.get(SEEN_ROWS)}
     logged = [*details.get("warnings", ()), *details.get("plan_warnings", ())]
@@ -418,52 +605,33 @@ def _format_warnings(result: Result, width: int) -> list[str]:
         if count:  # it comes first, in the log's own words if the log has it
             own = (text for text in logged if f"`{label}` was trained on " in text)
             warnings.append(next(own, f"{label} was trained on {count:,.0f} of the held-out rows"))
-    warnings = list(dict.fromkeys([*warnings, *logged]))
-
-    lines = []
-    for warning in warnings[:MAX_WARNINGS]:
-        lines += _wrap("warning", warning, width, MAX_WARNING_LINES)
-    if len(warnings) > MAX_WARNINGS:
-        lines += _wrap("", f"and {len(warnings) - MAX_WARNINGS} more, in the log and in `--json`", width)
-    return lines
+    return list(dict.fromkeys([*warnings, *logged]))
 
 
-def _list_outputs(result: Result, access: StoreAccess | None) -> list[tuple[str, str]]:
-    """What the run has left, and the command that comes next."""
+def _list_outputs(result: Result, access: Access | None) -> list[Line]:
+    """What the run has left, and the step that comes next."""
     details = result.details
-    outputs = []
+    lines = []
     if result.artifact:
-        outputs.append(("artifact", result.artifact))
+        lines.append(Line("artifact", code=result.artifact))
     elif details.get("kind") in details:  # the folder of an adapter or a model that is not registered
-        outputs.append((details["kind"], details[details["kind"]]))
+        lines.append(Line(details["kind"], code=details[details["kind"]]))
     if "answers" in details:
-        outputs.append(("output", details["answers"]))
+        lines.append(Line("output", code=details["answers"]))
     if "data" in details:
-        outputs.append(("data", details["data"]))
+        lines.append(Line("data", code=details["data"]))
     if not result.run:
-        return outputs
+        return lines
 
     if result.status == "stopped":
-        return [*outputs, ("run", result.run), ("next", "the same command resumes the run")]
-    if "answers" not in details:  # batch inference writes no report
-        page = "comparison.html" if "targets" in details else "report.html"
-        outputs.append(("report", f"{result.run}/{page}"))
-        if access is not None and access.is_remote:
-            name = result.run.rpartition("/")[2]
-            outputs.append(("download", access.format_command("report", name, "--out", page)))
-    sheets = list(details.get(ERROR_SHEETS, {}).values())
-    outputs += [("errors", f"{result.run}/{sheet}") for sheet in sheets]
-    if "suspects" in details.get("baselines", {}):
-        sheets.append(SUSPECTS_FILE)
-    if sheets and access is not None and access.is_remote:
-        name = result.run.rpartition("/")[2]
-        outputs.append(("download", access.format_command("runs", "download", name, *sheets, "--out", name)))
+        return [*lines, Line("run", code=result.run), Line("next", "running the same job again resumes the run")]
+    lines += (access or StoreAccess()).suggest_files(result)
 
     if access is not None and result.artifact and result.status != "failed":
         if "steps" in details:  # a pipeline promotes by its own steps, behind its gates
-            outputs.append(("next", access.format_command("artifacts", "show", result.artifact)))
+            lines.append(Line("next", code=access.suggest_inspection(result.artifact)))
         elif advice := _advise_against_promotion(result):
-            outputs.append(("next", advice))
+            lines.append(Line("next", advice))
         else:
-            outputs.append(("next", access.format_command("artifacts", "promote", result.artifact, "production")))
-    return outputs
+            lines.append(Line("next", code=access.suggest_promotion(result.artifact)))
+    return lines

@@ -64,6 +64,7 @@ def add_console(
         ("GET", "/jobs/{id}/held-out", team.get_held_out),
         ("GET", "/jobs/{id}/yaml", team.get_yaml),
         ("GET", "/jobs/{id}/report", team.get_report),
+        ("GET", "/jobs/{id}/summary", team.get_summary),
         ("GET", "/models", team.list_models),
         ("POST", "/models/promote", team.promote),
         ("POST", "/models/rollback", team.roll_back),

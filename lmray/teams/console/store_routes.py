@@ -15,6 +15,7 @@ from fastapi import Query, Request
 
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
+from lmray.launcher.summary import Line, Summary, Table, read_stored_result, summarize
 from lmray.serve.http.auth import get_auth
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.overview import MainScore, find_endpoints, find_main_scores
@@ -111,7 +112,8 @@ class StoreRoutes:
 
     async def get_run(self, http: Request, name: str) -> dict[str, Any]:
         run = await self.check_run(http, name)
-        return _describe_run(run, await call_store(self._find_labels, [_get_artifact_name(run)]))
+        labels = await call_store(self._find_labels, [_get_artifact_name(run)])
+        return _describe_run(run, labels) | {"summary": await call_store(self._read_summary, name)}
 
     async def get_report(self, http: Request, name: str) -> dict[str, Any]:
         """As a JSON string, so that no browser renders it with the console's origin."""
@@ -132,6 +134,14 @@ class StoreRoutes:
         if is_run_name(name) and (run := await call_store(self.index.find_run, name)):
             return run
         raise HttpError(404, error_body(f"no such run: `{name}`", code="not_found"))
+
+    def _read_summary(self, name: str) -> dict[str, Any] | None:
+        """None until the run has ended."""
+        try:
+            result = read_stored_result(self.store, f"{RUNS_FOLDER}/{name}")
+        except ArtifactError as error:  # the run's curves and its job can still be shown
+            return Summary("no result", Table(), [Line("warning", str(error))]).to_json()
+        return None if result is None else summarize(result, None).to_json()
 
     def _find_labels(self, artifacts: Iterable[str]) -> dict[str, str]:
         """Team and name of the fine-tuned models among `artifacts`, whose names are digests."""

@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from html import escape
 from pathlib import Path, PurePath
 from typing import Any
@@ -25,6 +26,7 @@ from lmray.errors import LmrayError
 from lmray.evaluate.baseline_report import remove_next_run
 from lmray.inference.protocol.failures import HttpError, RequestError
 from lmray.job import ModelSpec
+from lmray.launcher.summary import read_stored_result, summarize
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.serve.http.audit import get_actor
 from lmray.serve.http.auth import get_auth
@@ -33,10 +35,11 @@ from lmray.serve.http.disconnect import await_unless_disconnected
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.keys import ApiKey, get_team
 from lmray.store.metrics.page import render_heading
+from lmray.store.runs.listing import RUNS_FOLDER
 from lmray.teams.console.store_routes import describe_views, read_report
 from lmray.teams.console.versions import change_production, describe_models
 from lmray.teams.fine_tuning.jobs import FineTuningJobs
-from lmray.teams.fine_tuning.record import Validation
+from lmray.teams.fine_tuning.record import FineTuningRecord, Validation
 from lmray.teams.fine_tuning.request import DataOptions
 from lmray.teams.service import Teams
 
@@ -119,6 +122,10 @@ class TeamRoutes:
         """As a JSON string, so that no browser renders it with the console's origin."""
         return {"html": await self._teams.call(self._read_report, self._teams.authorize(http)[0], id)}
 
+    async def get_summary(self, http: Request, id: str) -> dict[str, Any]:
+        """Null until the job's run has ended."""
+        return {"summary": await self._teams.call(self._read_summary, self._teams.authorize(http)[0], id)}
+
     async def list_models(self, http: Request) -> dict[str, Any]:
         return {"data": await self._teams.call(describe_models, self._jobs.records, self._teams.authorize(http)[0])}
 
@@ -131,18 +138,35 @@ class TeamRoutes:
         return await self._change(http, is_rollback=True)
 
     def _read_report(self, team: str, id: str) -> str | None:
-        """The run's report with the names that the team knows in place of the server's paths."""
+        record = self._jobs.records.get(team, id)
+        if (html := read_report(self._teams.store, record.run_name)) is None:
+            return None
+        return redact_report(html, self._list_public_names(record))
+
+    def _read_summary(self, team: str, id: str) -> dict[str, Any] | None:
+        record = self._jobs.records.get(team, id)
+        result = read_stored_result(self._teams.store, f"{RUNS_FOLDER}/{record.run_name}")
+        if result is None:
+            return None
+
+        # The job's messages have the run's warnings in the terms of a request, and without the server's paths.
+        warnings = [message.text for message in record.messages if message.level == "warn"]
+        details = {**result.details, "warnings": warnings, "plan_warnings": []}
+        summary = summarize(replace(result, details=details), None)
+
+        names = self._list_public_names(record)
+        lines = [replace(line, text=_replace_names(line.text, names)) for line in summary.lines]
+        return replace(summary, lines=lines).to_json()
+
+    def _list_public_names(self, record: FineTuningRecord) -> dict[str, str]:
+        """For each path on the server that a job's run may show, the name that its team knows."""
         store = self._teams.store
         files = self._teams.files
-        record = self._jobs.records.get(team, id)
-        if (html := read_report(store, record.run_name)) is None:
-            return None
-        used = [file for file in files.iterate(team) if file.id in record.file_ids]
+        used = [file for file in files.iterate(record.team) if file.id in record.file_ids]
         roots = (store.location, str(store.root))
         names = {f"{root}/{files.get_key(file)}": file.filename for root in roots for file in used}
         names |= {Path(files.get_key(file)).name: file.filename for file in used}  # as the tables of rows have it
-        names |= {record.template["model"]["source"]: record.request.model, **dict.fromkeys(roots, "STORE")}
-        return redact_report(html, names)
+        return names | {record.template["model"]["source"]: record.request.model, **dict.fromkeys(roots, "STORE")}
 
     def _format_yaml(self, team: str, id: str, *, has_keys: bool) -> str | None:
         record = self._jobs.records.get(team, id)
@@ -265,5 +289,9 @@ def redact_report(html: str, names: Mapping[str, str]) -> str:
     server ran it, with the operator's settings. The command to try next goes too, since it may repeat those."""
     html = remove_next_run(html)
     escaped = {escape(text): escape(name) for text, name in names.items()}
-    pattern = "|".join(map(re.escape, sorted(escaped, key=len, reverse=True)))
-    return re.sub(pattern, lambda match: escaped[match[0]], html.partition(render_heading("Job"))[0])
+    return _replace_names(html.partition(render_heading("Job"))[0], escaped)
+
+
+def _replace_names(text: str, names: Mapping[str, str]) -> str:
+    pattern = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
+    return re.sub(pattern, lambda match: names[match[0]], text)

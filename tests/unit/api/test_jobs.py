@@ -64,11 +64,6 @@ def test_a_result_converts_like_a_plain_one():
         assert pickle.loads(pickle.dumps(result, protocol)).location == result.location
 
 
-def test_a_sweeps_table_counts_its_failed_trials():
-    details = {"trials": 8, "failures": [{"trials": ["a", "b"]}, {"trials": ["c"]}]}
-    assert "3 of 8" in lmray.JobResult("succeeded", "", details=details)._repr_html_()
-
-
 def test_a_dict_extends_a_file_whose_data_lies_beside_it(tmp_path):
     parent = tmp_path / "parent.yaml"
     tree = {"kind": "train", "name": "a", "model": {"source": "owner/model"}, "method": "sft", "adapter": "lora"}
@@ -105,7 +100,7 @@ def test_a_list_of_texts_is_not_taken_for_paths(tmp_path, monkeypatch):
 
 
 def test_a_users_text_stays_text():
-    details = {"values": {MARKUP: MARKUP}, "warnings": [MARKUP]}
+    details = {"trials": 1, "best": MARKUP, "conclusion": MARKUP, "values": {MARKUP: MARKUP}, "warnings": [MARKUP]}
     result = lmray.JobResult("succeeded", MARKUP, MARKUP, {MARKUP: 1.0}, details=details, location=Location.here())
     plan = lmray.Plan((MARKUP, f"data       {MARKUP}"), {"examples": [[{"text": MARKUP, "supervised": True}]]})
     assert "<script" not in result._repr_html_() + plan._repr_html_()

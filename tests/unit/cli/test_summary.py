@@ -17,7 +17,7 @@ from lmray.cli.run import JOB_VARIABLE, format_result, print_result_and_exit, ru
 from lmray.cli.submit import find_cluster_access, follow_and_exit, print_logs, print_submitted
 from lmray.context import Result
 from lmray.errors import RemoteError
-from lmray.launcher.summary import StoreAccess, format_summary
+from lmray.launcher.summary import StoreAccess, summarize
 from lmray.launcher.tracker import reporting_to
 from lmray.on_ray.serve_state import AdapterStatus, DeploymentStatus, EndpointStatus
 from lmray.store.storage.target import SavedCluster
@@ -43,8 +43,8 @@ TRAINED = Result(
 )
 
 
-def summarize(result: Result) -> str:
-    lines = format_summary(result, StoreAccess(), width=100)
+def describe_run(result: Result) -> str:
+    lines = summarize(result, StoreAccess()).format_text(100)
     assert len(lines) <= 20
     assert max(map(len, lines)) <= 100
     return "\n".join(" ".join(line.split()) for line in lines)
@@ -71,7 +71,7 @@ def saved_cluster(monkeypatch):
 
 
 def test_a_training_ends_with_its_score_warnings_report_and_pinned_promotion():
-    text = summarize(TRAINED)
+    text = describe_run(TRAINED)
     assert text.index("accuracy 0 1 [0.839, 1] +1 [+0.678, +1]") < text.index("\nloss")
     assert "20 held-out rows" in text
     assert "1.5 GiB" in text
@@ -85,7 +85,7 @@ def test_a_training_ends_with_its_score_warnings_report_and_pinned_promotion():
 def test_a_model_that_is_worse_than_its_base_is_not_suggested_for_promotion(high, may_be_chance):
     deltas = {} if high is None else {"eval.accuracy": {"delta": -0.3, "low": -0.5, "high": high, "num_examples": 20}}
     metrics = {"eval.accuracy": 0.4, "base.accuracy": 0.7, "eval.loss": 0.5, "base.loss": 2.0}
-    text = summarize(replace(TRAINED, metrics=metrics, details={"deltas": {"tuned": deltas}}))
+    text = describe_run(replace(TRAINED, metrics=metrics, details={"deltas": {"tuned": deltas}}))
     assert "worse than its base model: accuracy 0.4 against 0.7" in text
     assert ("chance" in text) is may_be_chance
     assert "promote" not in text
@@ -97,7 +97,7 @@ def test_a_federations_decline_is_judged_by_the_intervals_of_both_models():
         intervals = {"base": {"eval.accuracy": {"low": low, "high": 0.95}}}
         intervals["tuned"] = {"eval.accuracy": {"low": 0.3, "high": 0.5}}
         metrics = {"eval.accuracy": 0.4, "base.accuracy": 0.7}
-        return summarize(replace(TRAINED, metrics=metrics, details={"intervals": intervals}))
+        return describe_run(replace(TRAINED, metrics=metrics, details={"intervals": intervals}))
 
     assert "chance" in describe(0.45)
     assert "worse" in describe(0.6) and "chance" not in describe(0.6)
@@ -108,7 +108,7 @@ def test_a_smaller_model_is_suggested_unless_it_is_surely_worse(compressed):
     def describe(high):
         deltas = {"tuned": {"eval.accuracy": {"delta": -0.1, "low": -0.2, "high": high, "num_examples": 20}}}
         metrics = {"eval.accuracy": 0.8, "base.accuracy": 0.9}
-        return summarize(replace(TRAINED, metrics=metrics, details={"deltas": deltas, **compressed}))
+        return describe_run(replace(TRAINED, metrics=metrics, details={"deltas": deltas, **compressed}))
 
     assert "smaller model" in describe(0.1) and "promote" in describe(0.1)
     assert "`output.quantize`" in describe(-0.05) and "promote" not in describe(-0.05)
@@ -116,7 +116,7 @@ def test_a_smaller_model_is_suggested_unless_it_is_surely_worse(compressed):
 
 def test_only_the_main_score_in_its_own_direction_decides_on_the_promotion():
     def is_suggested(metrics) -> bool:
-        return "promote" in summarize(replace(TRAINED, metrics=metrics, details={}))
+        return "promote" in describe_run(replace(TRAINED, metrics=metrics, details={}))
 
     assert not is_suggested({"eval.loss": 2.0, "base.loss": 1.0})
     assert is_suggested({"eval.loss": 1.0, "base.loss": 2.0})
@@ -128,12 +128,12 @@ def test_only_the_main_score_in_its_own_direction_decides_on_the_promotion():
 
 def test_a_stored_interval_of_no_width_is_not_shown():
     old = {"deltas": {"tuned": {"eval.accuracy": {"delta": 1.0, "low": 1.0, "high": 1.0, "num_examples": 20}}}}
-    assert "accuracy 0 1 +1\n" in summarize(replace(TRAINED, status="already-done", details=old))
+    assert "accuracy 0 1 +1\n" in describe_run(replace(TRAINED, status="already-done", details=old))
 
 
 def test_many_long_warnings_are_cut_and_counted():
     warnings = [f"problem {number} " + "word " * 30 for number in range(9)]
-    text = summarize(replace(TRAINED, details={"warnings": warnings}))
+    text = describe_run(replace(TRAINED, details={"warnings": warnings}))
     assert "problem 2" in text
     assert "6 more" in text
 
@@ -142,7 +142,7 @@ def test_an_evaluation_of_many_targets_has_a_row_for_each_and_its_regressions():
     targets = {f"version-{number}": {"eval.loss": 1.0, "eval.accuracy": 1.0} for number in range(5)}
     details = {"targets": targets, "reference": "version-0", "deltas": {"version-4": GAIN}}
     details |= {"intervals": {"version-4": PERFECT}, "worse": ["eval.f1 fell"], "seen_rows": {"version-1": 7}}
-    text = summarize(Result("failed", "/store/runs/e", details=details))
+    text = describe_run(Result("failed", "/store/runs/e", details=details))
     assert "version-4 1 [0.839, 1] +1 [+0.678, +1]" in text
     assert "eval.f1 fell" in text
     assert "version-1 was trained on 7" in text
@@ -151,7 +151,7 @@ def test_an_evaluation_of_many_targets_has_a_row_for_each_and_its_regressions():
 
 def test_seen_rows_are_named_once_and_before_other_warnings():
     warnings = ["one", "two", "three", "`router` was trained on 180 of the 200 rows, so its scores are too good"]
-    text = summarize(replace(TRAINED, details={"seen_rows": {"router": 180}, "warnings": warnings}))
+    text = describe_run(replace(TRAINED, details={"seen_rows": {"router": 180}, "warnings": warnings}))
     assert text.count("was trained on") == 1
     assert "too good" in text
     assert "and 1 more" in text
@@ -160,7 +160,7 @@ def test_seen_rows_are_named_once_and_before_other_warnings():
 def test_a_sweep_ends_with_baseline_winner_and_values():
     details = {"trials": 4, "best": "002", "values": {"adapter.r": 8}, "intervals": {"tuned": PERFECT}}
     details["baseline"] = {"trial": "001", "metrics": {"eval.accuracy": 0.4, "model.bytes": 2**30}}
-    text = summarize(replace(TRAINED, metrics={"eval.accuracy": 1.0, "model.bytes": 2**29}, details=details))
+    text = describe_run(replace(TRAINED, metrics={"eval.accuracy": 1.0, "model.bytes": 2**29}, details=details))
     assert "accuracy 0.4 1 [0.839, 1]" in text
     assert "1.0 GiB 512.0 MiB" in text
     assert "adapter.r=8" in text
@@ -169,7 +169,7 @@ def test_a_sweep_ends_with_baseline_winner_and_values():
 def test_a_pipeline_whose_gate_refuses_suggests_no_promotion():
     step = {"state": "failed", "seconds": 70.0, "metrics": TRAINED.metrics, "gate": [{"passed": False}]}
     details = {"steps": {"train": step}, "intervals": {"train": PERFECT}, "failed": ["train: does not pass"]}
-    text = summarize(replace(TRAINED, status="failed", details=details))
+    text = describe_run(replace(TRAINED, status="failed", details=details))
     assert "train failed 1 min 10 s accuracy 1 [0.839, 1]\n" in text
     assert "does not pass" in text
     assert "promote" not in text
@@ -192,8 +192,8 @@ def test_a_pipeline_whose_gate_refuses_suggests_no_promotion():
     ids=["generate", "synthesize", "federate", "curve", "stopped sweep", "endpoint"],
 )
 def test_other_kinds_name_only_what_they_have(result, shown, absent):
-    assert shown in summarize(result)
-    assert absent not in summarize(result)
+    assert shown in describe_run(result)
+    assert absent not in describe_run(result)
 
 
 def test_a_pipe_gets_every_line_a_terminal_the_summary_and_a_jobs_log_both(capsys, monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext, Result
 from lmray.job import PipelineJob, SweepJob
-from lmray.launcher.summary import StoreAccess, format_summary
+from lmray.launcher.summary import StoreAccess, summarize
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 def count_intervals(result: Result, metric: str) -> int:
     """How many values of `metric` the summary shows with an interval that holds the value and has a width."""
-    text = "\n".join(format_summary(result, StoreAccess(), width=100))
+    text = "\n".join(summarize(result, StoreAccess()).format_text(100))
     found = re.findall(rf"\b{metric} +(?:[-\d.]+ +)?([\d.]+) \[([\d.]+), ([\d.]+)\]", text)
     return sum(float(low) <= float(value) <= float(high) and low != high for value, low, high in found)
 

@@ -21,7 +21,7 @@ from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.served_answers import ChatReply, ScoredRows, compare_answers
 from lmray.federate.outcome import _average_metrics
 from lmray.job.graph import list_metrics
-from lmray.launcher.summary import format_summary
+from lmray.launcher.summary import summarize
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 
@@ -87,13 +87,13 @@ def test_shares_stand_beside_a_local_models_scores_also_after_a_resume(loaded, a
 
 def test_summary_and_report_give_the_shares_of_both_models():
     metrics = {"eval.accuracy": 0.6, "eval.cut_off": 0.0, "eval.no_label": 0.35, "base.accuracy": 0, "base.cut_off": 1}
-    summary = "\n".join(format_summary(Result("succeeded", "/run", metrics=metrics), None, width=100))
+    summary = "\n".join(summarize(Result("succeeded", "/run", metrics=metrics), None).format_text(100))
     for text in (summary, "".join(render_headline("eval.accuracy", metrics))):
         assert "base: 100 % cut off" in text and "tuned: 0 % cut off, 35 % no label" in text
 
     details = {"trials": 2, "best": "t1", "answer_shares": {"eval.cut_off": 0.5}}
     sweep = Result("succeeded", "/run", metrics={"eval.f1": 0.6}, details=details)
-    assert "winner: 50 % cut off" in "\n".join(format_summary(sweep, None, width=100))
+    assert "winner: 50 % cut off" in "\n".join(summarize(sweep, None).format_text(100))
 
 
 def test_an_endpoint_that_adds_a_fence_fails_its_check():

@@ -26,7 +26,7 @@ from lmray.evaluate.suspect_labels import (
     save_suspect_labels,
 )
 from lmray.launcher.command_line import CommandLine
-from lmray.launcher.summary import StoreAccess, format_summary
+from lmray.launcher.summary import StoreAccess, summarize
 from lmray.models.vision.image import Image
 from lmray.store.runs.layout import list_foreign_files
 
@@ -119,7 +119,7 @@ def test_a_model_does_not_beat_the_baselines_by_rows_that_it_was_trained_on():
     nearest = details["scores"]["nearest training row"]
     assert (nearest["verdicts"], nearest["num_fitted"]) == ({"tuned": "not distinguishable"}, 30)
     result = Result("succeeded", "run", metrics={"eval.exact_match": 0.667}, details={"baselines": details})
-    assert "on the 10 unseen rows: tuned 0," in " ".join(format_summary(result, None, width=100))
+    assert "on the 10 unseen rows: tuned 0," in " ".join(summarize(result, None).format_text(100))
     page = "".join(render_training_baselines(result, None))
     assert "20 of the scored rows" in page and "0.667" not in page
 
@@ -228,7 +228,7 @@ def test_a_failing_baseline_is_named_and_the_other_stays_but_a_stop_is_passed_on
     details = compare(TRAIN, SCORED).details
     assert list(details["scores"]) == ["most frequent label"]
     result = Result("succeeded", "run", metrics={"eval.accuracy": 1.0}, details={"baselines": details})
-    for lines in (format_summary(result, None, width=100), render_training_baselines(result, None)):
+    for lines in (summarize(result, None).format_text(100), render_training_baselines(result, None)):
         assert "linear classifier failed: ZeroDivisionError" in " ".join(lines)
 
 
@@ -289,17 +289,17 @@ def test_the_summary_repeats_the_users_own_command_with_the_overrides():
     details["next"] = {"purpose": "try more", "overrides": {"name": "b"}}
     result = Result("succeeded", "/my runs/a", metrics={"eval.accuracy": 0.5}, details={"baselines": details})
 
-    def summarize(access: StoreAccess) -> list[str]:
-        return [line.strip() for line in format_summary(result, access, width=100)]
+    def describe_run(access: StoreAccess) -> list[str]:
+        return [line.strip() for line in summarize(result, access).format_text(100)]
 
     command = CommandLine(["lmray", "submit", "job.yaml"], ["name=a", "train.seed=1"], ["--follow"])
-    assert "lmray submit job.yaml train.seed=1 name=b --follow" in summarize(StoreAccess(command=command))
-    assert "lmray run '/my runs/a/job.yaml' name=b" in summarize(StoreAccess())
-    assert "name=b" in summarize(StoreAccess(is_remote=True))
+    assert "lmray submit job.yaml train.seed=1 name=b --follow" in describe_run(StoreAccess(command=command))
+    assert "lmray run '/my runs/a/job.yaml' name=b" in describe_run(StoreAccess())
+    assert "name=b" in describe_run(StoreAccess(is_remote=True))
 
 
 def test_a_laptop_is_told_how_to_get_the_suspects():
     baselines = {"scores": {}, "failed": {}, "notes": [], "suspects": {"num_checked": 9, "num_contradicted": 1}}
     details = {"baselines": baselines, "error_sheets": {"tuned": "errors-tuned.csv"}}
-    lines = format_summary(Result("succeeded", "/runs/a", details=details), StoreAccess(is_remote=True), width=100)
+    lines = summarize(Result("succeeded", "/runs/a", details=details), StoreAccess(is_remote=True)).format_text(100)
     assert f"download  lmray runs download a errors-tuned.csv {SUSPECTS_FILE} --out a" in lines

@@ -27,7 +27,7 @@ from lmray.evaluate.evaluator import EvalData, TargetResult
 from lmray.evaluate.row_changes import compare_rows
 from lmray.evaluate.scored_rows import list_scored_examples
 from lmray.job import EvaluateArgs
-from lmray.launcher.summary import StoreAccess, format_summary
+from lmray.launcher.summary import StoreAccess, summarize
 
 ARGS = EvaluateArgs()
 TEXTS = ["=1+1", "-5", "007", "NA", "", "'=kept", " @x", "\tx", 'a "b",\r\nc', "<script>青\u2028", "1e3", "null"]
@@ -210,7 +210,7 @@ def test_a_laptop_downloads_the_table_and_is_told_how_to_get_the_sheet(result, m
     remote = JobResult.from_result(replace(result, run="/cluster/runs/one"), Location("http://head.invalid", None))
     assert remote.read_errors()["prompt"].tolist() == TEXTS
 
-    lines = format_summary(remote, StoreAccess(is_remote=True), width=100)
+    lines = summarize(remote, StoreAccess(is_remote=True)).format_text(100)
     assert "errors    /cluster/runs/one/errors-tuned.csv" in lines
     assert "download  lmray runs download one errors-tuned.csv --out one" in lines
 

@@ -19,7 +19,7 @@ from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.group_scores import GROUPS_FILE
 from lmray.evaluate.groups import check_group_columns, save_group_scores
 from lmray.job import EvaluateJob
-from lmray.launcher.summary import format_summary
+from lmray.launcher.summary import summarize
 from lmray.store.runs.layout import list_foreign_files
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.record import read_record
@@ -218,7 +218,7 @@ def test_the_loss_of_a_group_is_that_of_its_rows_alone(tiny_model, tmp_path):
     assert trained.details["origin"]["score_digests"] == first.details["origin"]["score_digests"]
     assert not record.plan.data.findings["unused_columns"]
     assert "loss by column team" in Path(trained.run, "report.html").read_text()
-    assert any("by column team, the worst is" in line for line in format_summary(trained, None, width=200))
+    assert any("by column team, the worst is" in line for line in summarize(trained, None).format_text(200))
 
     def evaluate(source, **args):
         sources = [{"source": str(source)}]

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from lmray.errors import ConfigError, DivergenceError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainArgs
-from lmray.launcher.summary import format_summary
+from lmray.launcher.summary import summarize
 from lmray.store.metrics.events import read_events
 from lmray.store.runs import checkpoints
 from lmray.store.storage.store import run_folder
@@ -170,7 +170,7 @@ def test_early_stopping_returns_the_best_model(job, tmp_path, held_out, monkeypa
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")][-1] == 8
     assert result.metrics["eval.loss"] == pytest.approx(real[1], rel=1e-6) != real[-1]
     assert (result.metrics["train.best_step"], result.metrics["train.steps"]) == (4, 8)
-    assert "at step 8 of 12" in " ".join(format_summary(result, None, width=200))
+    assert "at step 8 of 12" in " ".join(summarize(result, None).format_text(200))
     assert "at step 8 of 12" in (run_folder(one) / "report.html").read_text()
     assert result.metrics["eval.preference_margin"] == 4, "all validation metrics are those of the best step"
     assert [path.name for path in run_folder(one).glob("best-*")] == ["best-00000004"]

@@ -3,13 +3,10 @@
 import { getHeldOut, showAnswer, streamAnswer } from "./answers.js";
 import { get, load, save } from "./api.js";
 import { actionButton, badge, empty, figures, fill, h, table } from "./dom.js";
-import { count, metric } from "./format.js";
+import { count } from "./format.js";
+import { scoreTable } from "./report.js";
 
 const ROWS_AT_A_TIME = 5;
-const SCORES = {
-  accuracy: "Accuracy", macro_f1: "Macro F1", json_match: "Correct JSON", exact_match: "Correct answers",
-  rougeL: "Word overlap (ROUGE-L)",
-};
 
 const matches = (answer, row) => answer?.text?.trim() === row.expected.trim();
 
@@ -23,24 +20,20 @@ function inputCell({ messages, where }) {
   return h("td", h("div.text", { dir: "auto" }, messages.at(-1)?.content), h("small.quiet", where + earlier));
 }
 
-function summary(metrics, rows, answers, models) {
+function countMatches(rows, answers, models) {
   const done = rows.filter((_, index) => models.every((model) => answers[`${index} ${model}`]));
   const numSame = (model) => done.filter((row) => matches(answers[`${rows.indexOf(row)} ${model}`], row)).length;
   const [base, tuned] = models.map((model) => `${numSame(model)} of ${done.length}`);
-  const scores = Object.entries(SCORES).filter(([name]) => `eval.${name}` in metrics).map(([name, label]) => [
-    `${label}, tuned`, metric(metrics[`eval.${name}`]), `base model: ${metric(metrics[`base.${name}`])}; 1 is best`]);
-  return [scores.length > 0 && figures(...scores), figures(
-    ["Validation loss, base", metric(metrics["base.loss"]), "on all held-out rows"],
-    ["Validation loss, tuned", metric(metrics["eval.loss"]), "lower is better"],
+  return figures(
     ["Exact matches, base", base, "of the rows below"],
-    ["Exact matches, tuned", tuned, "other wording may be right too"])];
+    ["Exact matches, tuned", tuned, "other wording may be right too"]);
 }
 
 export async function compareTab(job, { signal }) {
-  const [heldOut, { data }] = await Promise.all([getHeldOut(job.id, signal), get("api/models", signal)]);
+  const [heldOut, { summary }] = await Promise.all([
+    getHeldOut(job.id, signal), get(`api/jobs/${job.id}/summary`, signal)]);
   const { rows, num_rows: numRows } = heldOut, models = [job.model, job.fine_tuned_model];
   if (!rows.length) return empty("No held-out rows to ask", "Compare the two models in the Chat tab.");
-  const metrics = data.flatMap((model) => model.versions).find(({ name }) => name === models[1])?.metrics ?? {};
   const key = `answers.${job.id}`, answers = load(key) ?? {};
   const top = h("div.stack"), footer = h("div.row"), errors = h("div");
   const grid = table(["Input", "Expected", "Base model", "Tuned model"], [], "table.comparison");
@@ -62,13 +55,13 @@ export async function compareTab(job, { signal }) {
     for (const [offset, cells] of added.entries()) {
       if (signal.aborted) return;
       await Promise.all(models.map((model, side) => answer(first + offset, model, cells[side])));
-      fill(top, summary(metrics, rows, answers, models));
+      fill(top, countMatches(rows, answers, models));
     }
     fill(footer, h("p.quiet", `${body.rows.length} of ${count(numRows, "held-out row")}`), h("div.actions",
       body.rows.length < rows.length && actionButton("button", "Ask more rows", () => showMore(), errors),
       h("a.button.primary", { href: `#/jobs/${job.id}/use` }, "Promote and use")));
   }
-  fill(top, summary(metrics, rows, answers, models));
+  fill(top, countMatches(rows, answers, models));
   showMore(Math.max(ROWS_AT_A_TIME, Math.ceil(Object.keys(answers).length / models.length)));
-  return [top, grid, errors, footer];
+  return [summary && scoreTable(summary.table), top, grid, errors, footer];
 }

@@ -5,7 +5,7 @@ import { legend, lineChart } from "./chart.js";
 import { badge, empty, field, fill, fillOnChange, h, heading, select, table, tabs } from "./dom.js";
 import { count, metric, ownerName, when } from "./format.js";
 import { connectionNotice } from "./jobs.js";
-import { reportFrame, yamlBlock } from "./report.js";
+import { reportFrame, runSummary, yamlBlock } from "./report.js";
 
 const LISTS = {
   runs: ["Runs", "Training, evaluation and batch inference, from this console or the command line.", "train"],
@@ -75,12 +75,18 @@ export async function runView({ path: [name, tab], signal }, list, first) {
     : first && !tab ? first[1]() : reportFrame(`${address}/report`, signal, onLink);
   const pages = first ? [[first[0], page], ["Report", `${page}/report`]] : [["Report", page]];
   const state = h("span"), showState = fillOnChange(state, stateBadge);
-  showState(run.state);
-  poll(async () => showState((await get(address, signal)).state), { ms: 2 * POLL_MS, signal, onError: () => {} });
+  const summary = h("div"), showSummary = fillOnChange(summary, runSummary);
+  function show(latest) {
+    showState(latest.state);
+    showSummary(latest.summary);
+  }
+  show(run);
+  poll(async () => show(await get(address, signal)), { ms: 2 * POLL_MS, signal, onError: () => {} });
   const by = run.owner ? ` by ${ownerName(run.owner)}` : "";
   return [
     heading(run.name, `${run.kind || "no job yet"}${by} · ${when(run.time)}`, state),
     tabs("Run", [...pages, ["YAML", `${page}/yaml`]]),
+    !tab && (run.kind === "train" || !first) && summary,  // a sweep's live tab has its own table of the winner
     await body,
   ];
 }

@@ -1,10 +1,11 @@
-// A job's Training tab: progress, the live loss curve and the log, all from the job's events.
+// A job's Training tab: its summary, and from its events the progress, the live loss curve and the log.
 
-import { paginate } from "./api.js";
+import { get, paginate } from "./api.js";
 import { lossChart } from "./chart.js";
 import { empty, failure, figures, fill, fillOnChange, h, waiting } from "./dom.js";
 import { count, duration, metric } from "./format.js";
 import { isFinished, isPaused, JOBS } from "./jobs.js";
+import { runSummary } from "./report.js";
 
 const WAITING = {
   validating_files: ["Checking the data…", "Then the model is loaded, and the curve starts here."],
@@ -18,17 +19,16 @@ function series(events, name) {
   return [...new Map(points)].sort(([a], [b]) => a - b);
 }
 
-function outcome({ id, status, error, file, isStopped, warnings }) {
+function outcome({ id, status, error, file, isStopped, summary }) {
   if (status === "failed") {
     const again = h("a.button", { href: `#/new/${file}` }, "Back to the file");
     return [failure("The job failed", error), h("div.actions", again)];
   }
   if (isStopped) return h("div.notice.warn", h("strong", "Stopped."), " Resume continues from the last checkpoint.");
-  const items = warnings.map((text) => h("li.text", text));
-  const warned = items.length > 0 && h("div.notice.warn", h("strong", "Before you use it"), h("ul", items));
   return status === "succeeded" && [h("div.notice.good.row",
     h("p", h("strong", "Your model is ready."), " See how it does on rows that it was not trained on."),
-    h("a.button.primary", { href: `#/jobs/${id}/compare` }, "Compare with the base model")), warned];
+    h("a.button.primary", { href: `#/jobs/${id}/compare` }, "Compare with the base model")),
+  runSummary(summary)];
 }
 
 function timeFigure(job) {
@@ -85,8 +85,8 @@ export function trainingTab(id, node, signal) {
       if (event.type !== "metrics") log.append(logLine(event));
     }
     const all = [...events.values()], isStopped = isPaused(job);
-    const warnings = all.filter(({ level }) => level === "warn").map(({ message }) => message);
-    showOutcome({ id, status: job.status, error: job.error?.message, file: job.training_file, isStopped, warnings });
+    const { summary } = job.status === "succeeded" ? await get(`api/jobs/${id}/summary`, signal) : {};
+    showOutcome({ id, status: job.status, error: job.error?.message, file: job.training_file, isStopped, summary });
     showProgress({ job, train: series(all, "train_loss"), validation: series(all, "valid_loss") });
   };
 }

@@ -39,6 +39,7 @@ from tests.unit.teams.queues import InlineQueue
 API = "/console/api"
 STORE_ROUTES = ("/runs", "/runs/search", "/runs/search/yaml", "/runs/search/report", "/registry")
 STORE_ROUTES += ("/curves?run=search", "/history", "/endpoint")
+SWEEP_RESULT = b'{"status": "succeeded", "metrics": {"eval.loss": NaN}}'
 WORKBOOK = make_workbook(tickets=make_tickets())
 
 
@@ -53,7 +54,7 @@ def keyed(tiny_model, tmp_path_factory):
     small, queue = SmallStore(root := tmp_path_factory.mktemp("console")), InlineQueue()
     small.store.put("runs/search/job.yaml", b"kind: sweep\n")
     small.store.put("runs/search/report.html", b"<script>alert(1)</script>")
-    small.store.put("runs/search/result.json", b'{"status": "succeeded", "metrics": {"eval.loss": NaN}}')
+    small.store.put("runs/search/result.json", SWEEP_RESULT)
     with serving(app := build_console_app(tiny_model, small.store.root, queue, *write_keys(root))) as url:
         ann, form = (
             connect(url, "ann"),
@@ -83,7 +84,7 @@ def list_team_requests(keyed) -> list[tuple[str, str, dict | None]]:
         ("POST", f"/files/{keyed.file}/answers", {"Answer": []}),
         ("GET", f"/models/export?model={job['fine_tuned_model']}", None),
         ("POST", "/preflight", keyed.body),
-        *(("GET", f"/jobs/{job['id']}/{part}", None) for part in ("held-out", "yaml", "report")),
+        *(("GET", f"/jobs/{job['id']}/{part}", None) for part in ("held-out", "yaml", "report", "summary")),
         ("POST", "/models/promote", {"model": job["fine_tuned_model"]}),
         ("POST", "/models/rollback", {"model": job["lmray"]["production_model"]}),
     ]
@@ -150,6 +151,23 @@ def test_runs_and_registry_lead_to_reports(keyed):
 def test_a_teams_report_names_rows_by_the_teams_own_file_name(keyed):
     page = keyed.ann.get(f"{API}/jobs/{keyed.job['id']}/report").json()["html"]
     assert re.search(r">tickets\.xlsx:\d+", page) and keyed.file not in page
+
+
+def test_a_team_and_an_admin_get_the_runs_summary_without_the_servers_paths(keyed):
+    id = keyed.job["id"]
+    own = keyed.ann.get(f"{API}/jobs/{id}/summary")
+    table = own.json()["summary"]["table"]
+    assert table["head"][1:3] == ["base", "tuned"] and "[" in table["rows"][0][2]
+    assert "baselines" in [line["label"] for line in own.json()["summary"]["lines"]]
+    assert str(keyed.root) not in own.text and "lmray run" not in own.text
+
+    root = connect(keyed.url, "root")
+    assert root.get(f"{API}/runs/{id}").json()["summary"]["table"] == table
+    keyed.small.store.put("runs/search/result.json", b"{")
+    try:
+        assert "damaged" in root.get(f"{API}/runs/search").text
+    finally:
+        keyed.small.store.put("runs/search/result.json", SWEEP_RESULT)
 
 
 def test_a_teams_report_has_no_command_with_the_operators_settings():
