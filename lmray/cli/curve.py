@@ -14,7 +14,6 @@ from lmray.cli.output import (
     clean_stdout,
     emit,
     format_table,
-    has_terminal_output,
     print_stderr,
 )
 from lmray.cli.owners import confirm_archiving
@@ -57,7 +56,7 @@ def curve(
             confirm_archiving([sweep.name], sweep.storage, restart=True)
         result = run_to_completion(sweep, restart=restart)
     if (found := result.details.get("curve")) is None:
-        if as_json or not has_terminal_output():  # the summary says so too
+        if as_json:  # else the summary says so
             print_stderr("the same command resumes")
         print_result_and_exit(result, as_json=as_json)
     lines = [format_table(*tabulate_curve(found)), "", found["summary"], "", *found["notes"], ""]

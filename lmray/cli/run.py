@@ -133,6 +133,14 @@ def _is_in_job_log() -> bool:
     return JOB_VARIABLE in os.environ and CLIENT.get() is None
 
 
+def _are_streams_joined() -> bool:
+    """Whether stdout and stderr go to one file or pipe, as after `2>&1`."""
+    try:
+        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    except (AttributeError, OSError):  # a stream is closed, or is kept in memory for a client
+        return False
+
+
 def _can_supervise() -> bool:
     """Not in a program that has imported torch or may have defined plug-ins, which a new process would lack."""
     return sys.modules.keys().isdisjoint(("torch", "lmray.plugins"))
@@ -324,25 +332,28 @@ def make_stopped_result(job: Job) -> Result:
 def print_result_and_exit(
     result: Result, *, as_json: bool, access: StoreAccess | None = None, is_followed: bool = False
 ) -> NoReturn:
-    """Prints the summary for a person, and JSON or every metric for a script. A job's log may be read by both.
+    """Prints the summary for a person, and JSON or every metric for a script. A log may be read by both.
 
     Args:
         access: How the next command reaches the run's store. Without it, the summary suggests no command.
-        is_followed: Whether the job's log has been streamed to stderr, which then ends with the summary in any case.
+        is_followed: Whether the job's log has been streamed to stderr, which ends with the summary even with `as_json`.
     """
-    if not as_json and has_terminal_output():
-        print_summary(result, access)
-    elif not as_json and _is_in_job_log():
-        from lmray.launcher.summary import summarize
+    from lmray.launcher.summary import summarize
 
+    if as_json:
+        emit(result.to_json(), "", as_json=True)
+        if is_followed:
+            print_summary(result, access, to_stderr=True)
+    elif has_terminal_output():
+        print_summary(result, access)
+    elif _is_in_job_log() or _are_streams_joined():
         summary = summarize(result, access).format_text(MAX_SUMMARY_WIDTH)
         # A script that looks for a line, such as the artifact's, must not find it twice.
         others = [line for line in format_result(result) if not line or line not in summary]
         print("\n".join([*others, "", *summary]), flush=True)
     else:
-        emit(result.to_json(), "\n".join(format_result(result)), as_json=as_json)
-        if is_followed:
-            print_summary(result, access, to_stderr=True)
+        print("\n".join(format_result(result)), flush=True)
+        print_summary(result, access, to_stderr=True)
     raise typer.Exit(EXIT_CODES[result.status])
 
 

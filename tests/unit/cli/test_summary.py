@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 import sys
-from contextlib import suppress
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
@@ -196,24 +197,37 @@ def test_other_kinds_name_only_what_they_have(result, shown, absent):
     assert absent not in describe_run(result)
 
 
-def test_a_pipe_gets_every_line_a_terminal_the_summary_and_a_jobs_log_both(capsys, monkeypatch):
-    def read_output() -> list[str]:
-        with suppress(typer.Exit):
-            print_result_and_exit(TRAINED, as_json=False, access=StoreAccess())
-        return capsys.readouterr().out.splitlines()
+def print_result(*, as_json: bool = False) -> None:
+    with suppress(typer.Exit):
+        print_result_and_exit(TRAINED, as_json=as_json, access=StoreAccess())
 
-    piped = read_output()
-    assert piped == "\n".join(format_result(TRAINED)).splitlines()
 
-    monkeypatch.setenv(JOB_VARIABLE, "{}")
-    logged = read_output()
-    assert all(logged.count(line) == 1 for line in piped if line)
-
+def test_a_pipe_gets_every_line_and_a_person_the_summary(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "100")
+    print_result()
+    piped = capsys.readouterr()
+    assert piped.out == "\n".join(format_result(TRAINED)) + "\n"
+
+    print_result(as_json=True)
+    assert capsys.readouterr() == (json.dumps(TRAINED.to_json()) + "\n", "")
+
     make_terminal(monkeypatch, sys.stdout)
-    shown = read_output()
-    assert "1609695232" not in "".join(shown)
-    assert logged[-len(shown) :] == shown
+    print_result()
+    shown = capsys.readouterr()
+    assert "[0.839, 1]" in shown.out and "1609695232" not in shown.out
+    assert shown == (piped.err, "")
+
+
+@pytest.mark.parametrize("is_job", [False, True])
+def test_a_log_of_both_streams_has_each_line_once(tmp_path, monkeypatch, is_job):
+    if is_job:
+        monkeypatch.setenv(JOB_VARIABLE, "{}")
+    with open(tmp_path / "log", "w") as log, redirect_stdout(log), redirect_stderr(io.StringIO() if is_job else log):
+        print_result()
+
+    logged = (tmp_path / "log").read_text().splitlines()
+    assert all(logged.count(line) == 1 for line in "\n".join(format_result(TRAINED)).splitlines() if line)
+    assert "promote" in logged[-1]
 
 
 @pytest.mark.parametrize("has_terminal", [False, True])
