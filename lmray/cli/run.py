@@ -112,12 +112,12 @@ def run_job_file(
             # No digest of its data leaves a site, so new data gets the earlier result.
             found = f"federation `{job.name}` finished earlier, and lmray cannot tell whether its sites' data is new"
             print_stderr(f"note: {found}; to retrain, give it another `name`")
-    access = replace(_find_store_access(job.storage), command=command)
+    access = replace(find_store_access(job.storage), command=command)
     print_result_and_exit(result, as_json=as_json, access=access)
 
 
-def _find_store_access(storage: str | None) -> StoreAccess:
-    """How the user's next command reaches the store of a job that has run in this process."""
+def find_store_access(storage: str | None) -> StoreAccess:
+    """How the user's next command reaches the store that this process has opened as `storage`."""
     from lmray.launcher.summary import StoreAccess
 
     options = ["--store", storage] if storage else []

@@ -5,20 +5,22 @@ from __future__ import annotations
 import os
 import shlex
 import time
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from lmray.cli.artifacts import StoreOption
-from lmray.cli.output import AsJson, Yes, confirm_removal, emit, format_table, format_yaml, print_stderr
+from lmray.cli.output import CLIENT, AsJson, Yes, confirm_removal, emit, format_table, print_stderr
 from lmray.cli.owners import CONFIRM_RESTART, confirm_archiving
+from lmray.cli.run import find_store_access, format_for_terminal
 from lmray.cli.targets import print_store
 from lmray.common.units import human_bytes
 from lmray.errors import CapacityError
 
 if TYPE_CHECKING:
+    from lmray.launcher.summary import StoreAccess, Summary
     from lmray.store.runs.listing import RunSummary
 
 app = typer.Typer(help="List, show, download and remove the runs of a store.", no_args_is_help=True)
@@ -46,17 +48,66 @@ def show(
     store: StoreOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show a run's progress, metrics and registered artifact."""
+    """Show a finished run's summary, or how far an unfinished run has come."""
+    from lmray.launcher.summary import Line, read_stored_result, summarize
+    from lmray.store.audit.owners import format_owner
     from lmray.store.runs.listing import find_run
     from lmray.store.storage.store import open_store
 
     opened = open_store(store)
     info = find_run(opened, run)
-    value = _to_json(info) | {"place": f"{opened.location}/runs/{info.name}"}
-    display = {**value, "size": human_bytes(info.num_bytes), "when": _format_cells(info)["when"]}
-    for key in ("bytes", "time"):
-        del display[key]
-    emit(value, format_yaml(display), as_json=as_json)
+    place = f"{opened.location}/runs/{info.name}"
+    if as_json:
+        emit(_to_json(info) | {"place": place}, "", as_json=True)
+        return
+
+    cells = _format_cells(info)
+    owner = f" by {format_owner(info.owner)}" if info.owner else ""
+    facts = f"{info.kind or 'none yet'}{owner}, last written {cells['when']}, {cells['size']}"
+    lines = [Line("job", facts), Line("run", code=place)]
+
+    result = read_stored_result(opened, f"runs/{info.name}")
+    if result is None:
+        summary = _summarize_progress(info)
+    else:
+        summary = summarize(result, _find_access(store, opened.location))
+
+    # The step that comes next stays the last line.
+    own = [line for line in summary.lines if line.label not in ("run", "next")]
+    steps = [line for line in summary.lines if line.label == "next"]
+    typer.echo(format_for_terminal(replace(summary, lines=[*own, *lines, *steps])))
+
+
+def _summarize_progress(run: RunSummary) -> Summary:
+    """The summary of a run that has no result."""
+    from lmray.launcher.summary import Line, Summary, Table, format_value
+    from lmray.store.metrics.names import get_metric
+
+    status = run.state if run.step is None else f"{run.state} at step {run.step:,}"
+    latest = []
+    for name, value in run.metrics.items():
+        is_score = name.startswith("eval.") and get_metric(name).better
+        if (name == "train.loss" or is_score) and value is not None:  # the log has null for what is not finite
+            latest.append(f"{name} {format_value(name, value)}")
+    lines = [Line("latest", ", ".join(latest))] if latest else []
+
+    if run.state == "unfinished":
+        lines.append(Line("next", "running the same job again resumes the run"))
+    elif run.state == "failed":
+        status += ": the training has diverged"
+        advice = "inspect the rows that diverged.json names, or lower `train.learning_rate` under another `name`"
+        lines.append(Line("next", advice))
+    return Summary(status, Table(), lines)
+
+
+def _find_access(store: str | None, location: str) -> StoreAccess:
+    """How the user's next command reaches the store at `location`, for which `--store` was `store`."""
+    from lmray.launcher.summary import StoreAccess
+
+    if CLIENT.get() is not None:  # the head does not know the address by which the client reaches it
+        options = ["--store", store] if store else []
+        return StoreAccess(options, is_remote=True, comment="with --address, if you gave one")
+    return replace(find_store_access(store), is_remote="://" in location)
 
 
 @app.command()

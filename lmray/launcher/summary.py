@@ -467,7 +467,7 @@ def _format_score(name: str, metrics: Metrics, intervals: Intervals) -> str:
     """Such as `0.9 [0.699, 0.972]`, with the metric's chance level if it has one."""
     if name not in metrics:
         return "-"
-    text = _format_value(name, metrics[name])
+    text = format_value(name, metrics[name])
     if name in intervals:
         text += f" [{intervals[name]['low']:.3g}, {intervals[name]['high']:.3g}]"
     elif f"{name}_stderr" in metrics:
@@ -477,7 +477,7 @@ def _format_score(name: str, metrics: Metrics, intervals: Intervals) -> str:
     return text
 
 
-def _format_value(name: str, value: float) -> str:
+def format_value(name: str, value: float) -> str:
     unit = get_metric(name).unit
     if unit == "bytes":
         return human_bytes(value)
@@ -506,7 +506,7 @@ def _list_facts(result: Result) -> list[tuple[str, str]]:
             names = [name for name in templates if name in result.metrics]
             if "train.peak_gpu_memory_bytes" in names:  # on a GPU, the host's memory is of little interest
                 names = [name for name in names if name != "train.peak_memory_bytes"]
-            parts = [templates[name].format(_format_value(name, result.metrics[name])) for name in names]
+            parts = [templates[name].format(format_value(name, result.metrics[name])) for name in names]
             parts = ["1 step" if part == "1 steps" else part for part in parts]
             if parts:
                 facts.append((label, ", ".join(parts)))
@@ -558,8 +558,8 @@ def _describe_decline(result: Result) -> str | None:
 
     better = get_metric(name).better
     change = result.metrics[name] - base[name]
-    tuned_text = _format_value(name, result.metrics[name])
-    base_text = _format_value(name, base[name])
+    tuned_text = format_value(name, result.metrics[name])
+    base_text = format_value(name, base[name])
     if tuned_text == base_text or not ((better == "max" and change < 0) or (better == "min" and change > 0)):
         return None
 

@@ -59,11 +59,36 @@ def test_runs_are_listed_and_shown(cli, registry):
         ("second", "succeeded", 6, 0.25),
     ]
     shown = cli("runs", "show", "first").out
-    assert (
-        f"artifact: {registry.versions('calls')[0].ref}\n" in shown
-        and f"place: {registry.store.location}/runs/first" in shown
-    )
+    assert shown.startswith("succeeded\n")
+    assert "6 steps, last loss 0.25" in shown and f"{registry.store.location}/runs/first\n" in shown
+    assert f"promote {rows[0]['artifact']} production" in shown.splitlines()[-1]
+    assert ("lmray report first" in shown) is ("://" in registry.store.location)
+
+    place = {"place": f"{registry.store.location}/runs/first"}
+    assert json.loads(cli("runs", "show", "first", "--json").out) == rows[0] | place
     assert "did you mean `first`" in cli("runs", "show", "frist").err
+
+
+def test_a_run_without_a_result_shows_how_far_it_has_come(cli):
+    store = open_store()
+    store.put("runs/half/job.yaml", b"kind: train")
+    store.put("runs/half/events.jsonl", b'{"step": 12, "train.loss": 0.123456, "train.mfu": 0.1, "eval.loss": null}\n')
+    shown = cli("runs", "show", "half").out
+    assert shown.startswith("unfinished at step 12\n")
+    assert "0.1235" in shown and "mfu" not in shown and "resumes" in shown
+
+    store.put("runs/half/diverged.json", b'{"step": 12}')
+    shown = cli("runs", "show", "half").out
+    assert shown.startswith("failed at step 12") and "resumes" not in shown
+
+
+def test_an_archived_run_shows_its_own_files(cli):
+    store = open_store()
+    details = {"kind": "adapter", "adapter": "/elsewhere/runs/a/adapter"}
+    result = {"status": "succeeded", "run": "/elsewhere/runs/a", "details": details}
+    store.put("runs/a.1/result.json", json.dumps(result).encode())
+    shown = cli("runs", "show", "a.1").out
+    assert f"{store.location}/runs/a.1/adapter" in shown and "elsewhere" not in shown
 
 
 def test_empty_store_lists_no_runs(cli):
