@@ -143,6 +143,11 @@ def emit(value: dict[str, Any], text: str, *, as_json: bool) -> None:
     print(json.dumps(value, ensure_ascii=False, default=str) if as_json else text, flush=True)
 
 
+def emit_error(message: str) -> None:
+    """Prints the result of a command with `--json` that has failed."""
+    emit({"status": "failed", "run": "", "error": message}, "", as_json=True)
+
+
 def clean_stdout(enabled: bool) -> AbstractContextManager[object]:
     """If `enabled`, redirects stdout to stderr within the block, so that libraries cannot corrupt the result."""
     return redirect_stdout(sys.stderr) if enabled else nullcontext()
@@ -175,7 +180,7 @@ def _exit_with_error(message: str, exit_code: int, argv: Sequence[str] | None) -
         traceback.print_exc()
     print_stderr(f"error: {message}")
     if "--json" in (sys.argv[1:] if argv is None else argv):
-        emit({"status": "failed", "run": "", "error": message}, "", as_json=True)
+        emit_error(message)
     raise SystemExit(exit_code)
 
 

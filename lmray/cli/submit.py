@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import Address, AsJson, Overrides, Yes, can_ask, emit, print_stderr
+from lmray.cli.output import Address, AsJson, Overrides, Yes, can_ask, emit, emit_error, print_stderr
 from lmray.cli.owners import confirm_restart_on_cluster
 from lmray.cli.retraining import make_submit_command
 from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, print_summary
-from lmray.errors import ConfigError
-from lmray.launcher.command_line import submit_as
+from lmray.errors import ConfigError, RemoteError
+from lmray.launcher.command_line import RAISES_VARIABLE, submit_as
 from lmray.store.storage.target import Need, find_target, format_local_option, get_named_cluster
 
 if TYPE_CHECKING:
@@ -111,11 +111,35 @@ def find_cluster_access(address: str | None, storage: str | None) -> StoreAccess
 
 
 def follow_and_exit(run: Run, access: StoreAccess | None, *, as_json: bool) -> NoReturn:
-    """Streams a submitted job's log to stderr, and prints its result. Raises RemoteError if the job has failed."""
+    """Streams a submitted job's log to stderr, and prints its result. Raises RemoteError if the job has failed for a
+    reason that its log does not end with."""
     printed = _stream_log(run)
-    if printed is not None and printed.status == "failed" and printed.run:  # by a gate or a regression, with scores
-        print_summary(printed, access, to_stderr=True)
-    print_result_and_exit(run.result(), as_json=as_json, access=access, is_followed=True)
+    try:
+        result = run.result()
+    except RemoteError as error:
+        if printed is None or printed.status != "failed":
+            raise
+        if printed.run:  # it has failed by a gate or a regression, and has scores
+            print_summary(printed, access, to_stderr=True)
+        elif printed.details.get("error", "") not in str(error):  # the log has shown an earlier attempt's error
+            raise
+        _exit_without_repeating(run, error, as_json=as_json)
+    print_result_and_exit(result, as_json=as_json, access=access, is_followed=True)
+
+
+def _exit_without_repeating(run: Run, error: RemoteError, *, as_json: bool) -> NoReturn:
+    """Ends a command whose job has failed with `error`, which the lines above have explained."""
+    from lmray.on_ray.jobs.submission import MISSING_PACKAGE_HINT
+
+    if RAISES_VARIABLE in os.environ:  # a program catches the error
+        raise error
+
+    print_stderr(f"error: job `{run.id}` has failed; the cause is above")
+    if MISSING_PACKAGE_HINT in str(error):  # only the client adds it
+        print_stderr(f"  hint: {MISSING_PACKAGE_HINT}")
+    if as_json:
+        emit_error(str(error))
+    raise typer.Exit(error.exit_code)
 
 
 def print_logs(run: Run, access: StoreAccess | None = None) -> None:
@@ -159,7 +183,8 @@ def _parse_result(line: str) -> Result | None:
         return None
     try:
         fields = json.loads(line)
-        fields.pop("error", None)  # it is on the lines before, as text
+        if "error" in fields:  # it is on the lines before, as text
+            fields["details"] = {"error": fields.pop("error")}
         return Result(**fields)
     except (ValueError, TypeError):  # the job's own code may print JSON too
         return None

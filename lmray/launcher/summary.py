@@ -44,6 +44,8 @@ LABEL_WIDTH = 10
 MAX_SCORES = 5
 MAX_WARNINGS = 3
 MAX_WARNING_LINES = 3
+LEAK_PHRASES = ("validation rows have a prompt that also occurs in training", "validation rows were trained on by")
+"""They mark the warnings of a training's plan that name the cause of `SEEN_ROWS`."""
 TONES: dict[str, Tone] = {
     "succeeded": "good",
     "already-done": "good",
@@ -597,15 +599,19 @@ def _advise_against_promotion(result: Result) -> str | None:
 
 
 def _list_warnings(result: Result) -> list[str]:
+    """Each warning once. Those about held-out rows that a model was trained on come first."""
     details = result.details
-    seen = details.get("seen_rows") or {"the model": result.metrics.get(SEEN_ROWS)}
-    logged = [*details.get("warnings", ()), *details.get("plan_warnings", ())]
-    warnings = []
-    for label, count in seen.items():
-        if count:  # it comes first, in the log's own words if the log has it
-            own = (text for text in logged if f"`{label}` was trained on " in text)
-            warnings.append(next(own, f"{label} was trained on {count:,.0f} of the held-out rows"))
-    return list(dict.fromkeys([*warnings, *logged]))
+    logged = list(dict.fromkeys([*details.get("warnings", ()), *details.get("plan_warnings", ())]))
+
+    leaks = []
+    for label, count in details.get("seen_rows", {}).items():  # of an evaluation
+        if count:
+            own = [text for text in logged if f"`{label}` was trained on " in text]
+            leaks += own or [f"{label} was trained on {count:,.0f} of the held-out rows"]
+    if not details.get("seen_rows") and (count := result.metrics.get(SEEN_ROWS)):
+        own = [text for text in logged if any(phrase in text for phrase in LEAK_PHRASES)]
+        leaks += own or [f"the model was trained on {count:,.0f} of the held-out rows"]
+    return list(dict.fromkeys([*leaks, *logged]))
 
 
 def _list_outputs(result: Result, access: Access | None) -> list[Line]:

@@ -17,11 +17,14 @@ import typer
 from lmray.cli.run import JOB_VARIABLE, format_result, print_result_and_exit, run_to_completion
 from lmray.cli.submit import find_cluster_access, follow_and_exit, print_logs, print_submitted
 from lmray.context import Result
-from lmray.errors import RemoteError
+from lmray.errors import DataError, RemoteError, decode_remote_error, encode_error
 from lmray.launcher.summary import StoreAccess, summarize
 from lmray.launcher.tracker import reporting_to
+from lmray.on_ray.jobs.submission import MISSING_PACKAGE_HINT
 from lmray.on_ray.serve_state import AdapterStatus, DeploymentStatus, EndpointStatus
 from lmray.store.storage.target import SavedCluster
+from lmray.train.planning.data_facts import _describe_findings
+from lmray.train.planning.seen_rows import find_seen_warnings
 
 ADDRESS = "http://head:8265"
 PERFECT = {"eval.accuracy": {"low": 0.8389, "high": 1.0, "num_examples": 20}}
@@ -158,6 +161,18 @@ def test_seen_rows_are_named_once_and_before_other_warnings():
     assert "and 1 more" in text
 
 
+def test_a_trainings_leak_gives_one_warning_which_comes_first():
+    findings = {"overlap": 7, "unused_columns": {}}
+    overlap = list(_describe_findings(findings, {"dropped": {}, "escaped": 0}))
+    inherited = find_seen_warnings({"rows": 20, "seen": 7, "inherited": 7, "parents": ["a@1"], "unknown": []})
+    for planned in (overlap, inherited, []):
+        details = {"warnings": ["another"], "plan_warnings": planned}
+        summary = summarize(replace(TRAINED, metrics={"data.seen_rows": 7}, details=details), None)
+        leak, other = [line.text for line in summary.lines if line.label == "warning"]
+        assert "7 " in leak and other == "another"
+        assert not planned or leak == planned[0]
+
+
 def test_a_sweep_ends_with_baseline_winner_and_values():
     details = {"trials": 4, "best": "002", "values": {"adapter.r": 8}, "intervals": {"tuned": PERFECT}}
     details["baseline"] = {"trial": "001", "metrics": {"eval.accuracy": 0.4, "model.bytes": 2**30}}
@@ -245,15 +260,43 @@ def test_follow_shows_the_summary_once_and_no_json(capsys, monkeypatch, has_term
     assert ("1609695232" in out) is not has_terminal
 
 
-def test_follow_shows_the_scores_of_a_run_that_failed_by_them(capsys):
+def make_failed_run(log: str, error: RemoteError) -> Any:
     def fail():
-        raise RemoteError("job", "regressed")
+        raise error
 
-    run = make_run(replace(TRAINED, status="failed"))
-    run.result = fail
-    with pytest.raises(RemoteError):
+    return SimpleNamespace(id="big-1", follow=lambda: iter([log]), result=fail)
+
+
+def format_error_log(message: str) -> str:
+    return f"error: {message}\n{json.dumps({'status': 'failed', 'run': '', 'error': message})}\n"
+
+
+def test_follow_shows_the_scores_of_a_run_that_failed_by_them(capsys):
+    result = replace(TRAINED, status="failed", details={**TRAINED.details, "worse": ["eval.f1 fell"]})
+    run = make_failed_run(json.dumps(result.to_json()) + "\n", RemoteError("job", "eval.f1 fell"))
+    with pytest.raises(typer.Exit) as end:
         follow_and_exit(run, None, as_json=False)
-    assert "[0.839, 1]" in capsys.readouterr().err
+
+    shown = capsys.readouterr().err
+    assert end.value.exit_code == 1
+    assert "[0.839, 1]" in shown and shown.count("eval.f1 fell") == 1
+
+
+def test_follow_shows_a_refusal_once_and_keeps_it_in_the_json(capsys):
+    refusal = DataError("rows.csv:3", "has a new label", allowed="billing, network", hint="correct it")
+    error = decode_remote_error(encode_error(refusal), "job `big-1`", hint=MISSING_PACKAGE_HINT)
+    with pytest.raises(typer.Exit):
+        follow_and_exit(make_failed_run(format_error_log(str(refusal)), error), None, as_json=True)
+
+    out, err = capsys.readouterr()
+    assert err.count("billing, network") == 1 and "big-1" in err and "--runtime-env" in err
+    assert json.loads(out) == {"status": "failed", "run": "", "error": str(error)}
+
+
+@pytest.mark.parametrize("log", ["step 1\n", format_error_log("an earlier attempt's")])
+def test_follow_raises_an_error_that_the_log_lacks(log):
+    with pytest.raises(RemoteError, match="killed"):
+        follow_and_exit(make_failed_run(log, RemoteError("job", "was killed")), None, as_json=False)
 
 
 def test_a_followed_log_keeps_its_json_only_for_a_script(capsys, monkeypatch):
