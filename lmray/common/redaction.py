@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
 REDACTED = "[redacted]"
@@ -23,6 +23,9 @@ SECRET_VARIABLE = re.compile(
     r"|(KEY|TOKEN)($|_)|(^|_)(PASS|PAT|DSN|SAS|HEADERS)($|_)|_PWD$|(^|_)AUTH$",
     re.IGNORECASE,
 )
+SECRET_SETTING = r"(api|access|secret)[_-]?key|secret|password|authorization|(access|api|auth|hf)[_-]token"
+"""How a secret's name ends in the settings of a plug-in or an engine. lmray's own fields take secrets from files."""
+_SECRET_NAME = re.compile(rf"(?:{SECRET_SETTING}|^token)$", re.IGNORECASE)
 _SECRET_PARAMETER = (
     r"[\w.-]{0,40}(?:token|key|signature|sig|secret|passw(?:or)?d|credentials?|auth|authorization|jwt|hmac"
     r"|access_?(?:key_?)?id)_{0,2}|code|pass|pwd|sas"
@@ -77,6 +80,30 @@ def redact_urls(value: T) -> T:
     for pattern in URL_PATTERNS:
         text = pattern.sub(rf"\1{REDACTED}", text)
     return cast(T, text)
+
+
+def redact_settings(value: Any) -> Any:
+    """A copy of `value`, a tree of JSON types, for display: without what `redact` removes from its texts, and without
+    the values of settings and options whose names mark a secret."""
+    if isinstance(value, Mapping):
+        return {
+            key: REDACTED if item and _is_secret_name(key) else redact_settings(item) for key, item in value.items()
+        }
+    if isinstance(value, list):
+        items = [redact_settings(item) for item in value]
+        for index, option in enumerate(value[:-1]):
+            if str(option).startswith("--") and _is_secret_name(option):
+                items[index + 1] = REDACTED
+        return items
+    if not isinstance(value, str):
+        return value
+
+    name, equals, _ = value.partition("=")
+    return f"{redact(name)}={REDACTED}" if equals and _is_secret_name(name) else redact(value)
+
+
+def _is_secret_name(name: object) -> bool:
+    return _SECRET_NAME.search(str(name)) is not None
 
 
 def redact_job_urls(page: str, job: str) -> str:

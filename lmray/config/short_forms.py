@@ -15,7 +15,7 @@ from typing import Annotated, Any, ClassVar
 from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler, model_validator
 from pydantic_core import CoreSchema, core_schema
 
-from lmray.config.base import ClassSelector, Config
+from lmray.config.base import ClassSelector, ComponentConfig, Config
 from lmray.config.plugins import allow_loaded_plugins
 from lmray.config.tree import Document, Path_, get_value, merge, set_value
 
@@ -140,6 +140,31 @@ def _move_lines(lines: dict[Path_, str], place: Path_, key: str | int) -> None:
         del lines[path]
     for path, line in within.items():
         lines[(*place, key, *path[len(place) :])] = line
+
+
+def to_short_forms(value: object, tree: Any) -> Any:
+    """`tree`, a dump of `value`, with each part in its shortest form. `value` is a config or the value of a field."""
+    if isinstance(value, tuple) and isinstance(tree, list):
+        return [to_short_forms(item, dumped) for item, dumped in zip(value, tree, strict=True)]
+    if isinstance(value, dict) and isinstance(tree, dict):
+        return {key: to_short_forms(value.get(key), dumped) for key, dumped in tree.items()}
+    if not isinstance(value, Config) or not isinstance(tree, dict):
+        return tree
+
+    section = dict(tree)
+    for name in tree.keys() & type(value).model_fields.keys():
+        section[name] = to_short_forms(getattr(value, name), tree[name])
+        if OneOrMore() in type(value).model_fields[name].metadata and len(section[name]) == 1:
+            section[name] = section[name][0]
+    if len(section) != 1:
+        return section
+
+    (only,) = section.values()
+    if isinstance(value, ComponentConfig):  # the dump of a component always has its name
+        return only
+    if isinstance(value, ShortSection) and value.expand_short_form(only) == section:
+        return only
+    return section
 
 
 def merge_documents(cls: type[Config], base: Document, over: Document) -> Document:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import yaml
 
@@ -11,6 +12,8 @@ from lmray.config import Config, Document, with_overrides
 from lmray.config.reader import parse_value
 from lmray.config.tree import get_value
 from lmray.errors import ConfigError
+
+MAX_INLINE_CHARS = 90
 
 
 @dataclass(frozen=True)
@@ -47,6 +50,26 @@ def to_inline_yaml(value: object) -> str:
     """`value` (JSON types) as one line of YAML that is valid anywhere in a file."""
     listed = yaml.dump([value], Dumper=_Dumper, default_flow_style=True, allow_unicode=True, sort_keys=False, width=1e9)
     return listed.rstrip()[1:-1]
+
+
+def format_yaml_lines(tree: Mapping[str, Any]) -> Iterator[str]:
+    """YAML with each short value on one line, and the longer ones as blocks."""
+    for key, value in tree.items():
+        name = to_inline_yaml(key)
+        inline = to_inline_yaml(value)
+        if len(inline) <= MAX_INLINE_CHARS:
+            yield f"{name}: {inline}"
+        elif isinstance(value, dict):
+            yield f"{name}:"
+            yield from (f"  {line}" for line in format_yaml_lines(value))
+        elif isinstance(value, list) and all(item and isinstance(item, dict) for item in value):
+            yield f"{name}:"
+            for item in value:
+                first, *rest = format_yaml_lines(item)
+                yield f"  - {first}"
+                yield from (f"    {line}" for line in rest)
+        else:
+            yield f"{name}: {inline}"
 
 
 def expand_overrides(cls: type[Config], overrides: Sequence[str]) -> list[str]:

@@ -21,13 +21,15 @@ from pydantic import (
     model_validator,
 )
 
+from lmray.common.redaction import redact_settings
 from lmray.component_types import ENGINES, TASKS
 from lmray.components.tasks.base import Task
 from lmray.config import CHOSEN, Component, Config, Document, HoldsPath, Name, ShortForm, ShortSection, decode, dump
 from lmray.config.annotations import OmitFromRunKey
 from lmray.config.decode import dump_written, open_sections
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
-from lmray.config.short_forms import set_field
+from lmray.config.short_forms import set_field, to_short_forms
+from lmray.config.writer import format_yaml_lines
 from lmray.inference.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
 from lmray.scheduling.queue import Cluster, ResourceRequest, to_request
@@ -160,6 +162,14 @@ class Job(Config):
     """When an endpoint needs the resources of this job, the job saves, waits in the cluster's queue, and resumes. Only
     the submitted job's setting counts. It has no effect with NVMe offload or `superlink`; an endpoint refuses it."""
     _choices: Choices = PrivateAttr(default=Choices())
+
+    def __repr__(self) -> str:
+        """The job as a short file: the fields that are set, without secrets."""
+        tree = to_short_forms(self, dump_written(self))
+        return "\n".join(format_yaml_lines(redact_settings(tree)))
+
+    def __str__(self) -> str:
+        return repr(self)
 
     @property
     def choices(self) -> Choices:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass
 
-from lmray.common.redaction import REDACTED, redact
+from lmray.common.redaction import REDACTED, SECRET_SETTING, redact
 
 COMMAND_KEY = "lmray.command"
 """The key of a submission's metadata that holds the encoded command."""
@@ -24,8 +24,7 @@ RAISES_VARIABLE = "LMRAY_CLIENT_RAISES"
 """The environment variable by which the client of a remote command asks for an error in the reply, not in the log."""
 COMMAND_VARIABLE = "LMRAY_COMMAND_LINE"
 """The environment variable that holds the encoded command for `lmray check` and `lmray runs download` on a cluster."""
-_SECRET_FIELD = re.compile(r"(api[_-]?key|secret|password|(access|api|auth|hf)[_-]token)['\"]?\s*[=:]", re.IGNORECASE)
-"""Marks a secret in the settings of a plug-in or an engine. lmray's own fields take secrets from files."""
+_SECRET_FIELD = re.compile(rf"({SECRET_SETTING})['\"]?\s*[=:]", re.IGNORECASE)
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from html import escape
 from pathlib import Path, PurePath
@@ -20,7 +20,7 @@ from pydantic import ValidationError
 from lmray.common.redaction import redact_urls
 from lmray.config import dump, is_name
 from lmray.config.endpoint import HttpLimits
-from lmray.config.writer import to_inline_yaml
+from lmray.config.writer import format_yaml_lines
 from lmray.data.spec import READER_FIELDS
 from lmray.errors import LmrayError
 from lmray.evaluate.baseline_report import remove_next_run
@@ -47,7 +47,6 @@ PREVIEW_PROGRAM = "lmray.teams.console.preview"
 PREVIEW_TIMEOUT_S = 60.0
 MAX_PREVIEWS = 2
 """Child processes that read files at the same time."""
-MAX_INLINE_CHARS = 90
 _SHOWN_ELSEWHERE = re.compile(r"bad rows skipped: |\d+ rows have an empty completion|unused: ")
 """Warnings that the summary has as `bad_rows` and `unused_columns`."""
 
@@ -266,22 +265,8 @@ def format_job_file(job: Mapping[str, Any], *, name: str, filenames: Sequence[st
     tree = {"kind": "train", "name": name, "model": model, "data": data}
     hidden = ("storage", *(("report_to",) if base is not None else ()))
     tree |= {key: value for key, value in job.items() if key not in (*tree, *hidden)} | {"output": {"artifact": name}}
-    lines = _format_lines(redact_urls(tree))
+    lines = format_yaml_lines(redact_urls(tree))
     return "\n".join(["# Keep the data in the same folder as this file.", *lines, ""])
-
-
-def _format_lines(tree: Mapping[str, Any]) -> Iterator[str]:
-    """YAML with each short value on one line, and the longer ones as blocks."""
-    for key, value in tree.items():
-        name = to_inline_yaml(key)
-        inline = to_inline_yaml(value)
-        if len(inline) > MAX_INLINE_CHARS and isinstance(value, dict):
-            yield from (f"{name}:", *(f"  {line}" for line in _format_lines(value)))
-        elif len(inline) > MAX_INLINE_CHARS and isinstance(value, list) and len(value) == 1 and type(value[0]) is dict:
-            first, *rest = _format_lines(value[0])
-            yield from (f"{name}:", f"  - {first}", *(f"    {line}" for line in rest))
-        else:
-            yield f"{name}: {inline}"
 
 
 def redact_report(html: str, names: Mapping[str, str]) -> str:
