@@ -1,4 +1,4 @@
-"""`lmray.dataset`: writes rows from memory to a snapshot."""
+"""`lmray.dataset`: writes rows from memory to a snapshot, and finds them in their DataFrame again."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import json
 import os
 import tempfile
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TextIO, TypeAlias, cast
 
+from lmray.config.paths import list_paths
 from lmray.data.column_types import DayFields, convert_row, format_scalar, format_times, is_instance
 from lmray.errors import DataError
 from lmray.store.storage.snapshots import JSON_FILE, PARQUET_FILE, store_snapshot
@@ -19,6 +21,9 @@ if TYPE_CHECKING:
     import datasets
     import pandas
     import pyarrow as pa
+
+    from lmray.evaluate.row_places import PlacedRow
+    from lmray.job import Job
 
 
 class RayDataset(Protocol):
@@ -35,6 +40,10 @@ class RayDataset(Protocol):
 Rows: TypeAlias = "pandas.DataFrame | datasets.Dataset | RayDataset | Iterable[Mapping[str, Any]]"
 ALLOWED = "a pandas DataFrame, a `datasets.Dataset`, a Ray Dataset, or a list of dicts"
 BATCH_ROWS = 256
+Indexes: TypeAlias = "Mapping[str, pandas.Index | None]"
+_FRAME_INDEXES: dict[str, pandas.Index] = {}
+"""By source, the index of the DataFrame that this process last took the snapshot of. A snapshot cannot hold the index,
+since the same rows must give the same source, and a run on them must resume, under any index."""
 
 
 def dataset(rows: Rows, *, store: str | os.PathLike[str] | None = None) -> str:
@@ -53,7 +62,61 @@ def dataset(rows: Rows, *, store: str | os.PathLike[str] | None = None) -> str:
     """
     with tempfile.TemporaryDirectory(prefix="lmray-") as folder:
         file = write_rows(rows, Path(folder))
-        return store_snapshot(open_store(os.fspath(store) if store else None), file)
+        source = store_snapshot(open_store(os.fspath(store) if store else None), file)
+
+    if is_instance(rows, "pandas", "DataFrame"):
+        _FRAME_INDEXES[source] = cast("pandas.DataFrame", rows).index
+    else:
+        _FRAME_INDEXES.pop(source, None)
+    return source
+
+
+@dataclass(frozen=True)
+class SourceIndexes:
+    """For each source of a job's data, the index of the DataFrame that it was made from, or None."""
+
+    train: Indexes = field(default_factory=dict)
+    validation: Indexes = field(default_factory=dict)
+
+    @classmethod
+    def from_job(cls, job: Job) -> SourceIndexes:
+        train = {}
+        validation = {}
+        for key, source, _ in list_paths(job):
+            if key.startswith("data.eval."):
+                validation[source] = _FRAME_INDEXES.get(source)
+            elif key.startswith("data."):
+                train[source] = _FRAME_INDEXES.get(source)
+        return cls(train, validation or train)  # without sources of its own, the validation set is a split
+
+
+def find_index(rows: Sequence[PlacedRow], indexes: Indexes) -> pandas.Index | None:
+    """The label of each of `rows` in its DataFrame, or None for a row of another source. None if no row has a label."""
+    import pandas
+
+    found = {file: _find_source_index(file, indexes) for file in {row.file for row in rows}}
+    if all(index is None for index in found.values()):
+        return None
+
+    positions = [(row.row or 1) - 1 for row in rows]  # every row of a snapshot has a number
+    first, *others = found.values()
+    if first is not None and not others:
+        return first.take(positions)  # this keeps the index's type, name and levels
+
+    labels = []
+    for row, position in zip(rows, positions, strict=True):
+        index = found[row.file]
+        labels.append(None if index is None else index[position])
+    return pandas.Index(labels, dtype=object, tupleize_cols=False)
+
+
+def _find_source_index(file: str, indexes: Indexes) -> pandas.Index | None:
+    if file in indexes:
+        return indexes[file]
+
+    # A cluster knows an uploaded snapshot only by its file's name. Of two such sources, the row may be in either.
+    uploaded = [index for source, index in indexes.items() if source.endswith(f"/{file}")]
+    return uploaded[0] if len(uploaded) == 1 else None
 
 
 def write_rows(rows: Rows, folder: Path) -> Path:

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-from lmray.api.data import Rows, dataset, has_splits, is_table, name_row, name_table
+from lmray.api.data import Rows, SourceIndexes, dataset, has_splits, is_table, name_row, name_table
 from lmray.api.event_loop import suspend_event_loop
 from lmray.api.location import Location, log_line, make_absolute
 from lmray.api.results import JobResult, Plan
@@ -229,7 +229,7 @@ def run(
     location = Location.here(job.storage)
     with suspend_event_loop(), reword_errors(partial(_name_rows, tables=tables)):
         result = run_job(job, progress=progress, reload_job=reload_job, restart=restart, download=download)
-    return JobResult.from_result(result, location)
+    return JobResult.from_result(result, location, SourceIndexes.from_job(job))
 
 
 def submit(
@@ -274,7 +274,7 @@ def submit(
         )
         warn_of_other_version(queued.client)
     location = Location(queued.client.get_address(), make_absolute(job.storage) if job.storage else None)
-    return SubmittedJob(queued.id, queued.client, location)
+    return SubmittedJob(queued.id, queued.client, location, SourceIndexes.from_job(job))
 
 
 def read_job(job: JobSource) -> Job:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import math
 import re
 import tempfile
@@ -13,6 +14,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote
 
+from lmray.api.data import Indexes, SourceIndexes, find_index
 from lmray.api.location import Location
 from lmray.common.redaction import redact_urls
 from lmray.config.reader import parse_value
@@ -20,6 +22,8 @@ from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.evaluate.baseline_report import NextRun
 from lmray.evaluate.error_table import ERROR_SHEETS, name_table_file, parse_error_table
+from lmray.evaluate.row_places import PlacedRow
+from lmray.evaluate.suspect_labels import SUSPECTS_FILE, parse_suspect_labels, tabulate_suspects
 from lmray.launcher.summary import Line, StoreAccess, Summary, summarize
 from lmray.store.metrics.events import read_events
 from lmray.store.runs.event_segments import EVENTS, read_event_log
@@ -67,7 +71,7 @@ class JobResult(Result):
     """A job's result, which also knows its store. It prints as the run's summary; a notebook adds the loss curve."""
 
     # These are neither fields nor in `__dict__`, so that `asdict` and `vars` give what they give for a `Result`.
-    __slots__ = ("_history", "_original", "location")
+    __slots__ = ("_history", "_indexes", "_original", "location")
 
     location: Location
     """The `store` that holds the run and its artifact, and the `address` of the cluster if the job was submitted."""
@@ -76,12 +80,14 @@ class JobResult(Result):
         super().__init__(*args, **kwargs)
         self.location = location or Location.here()
         self._history: list[dict[str, Any]] | None = None
+        self._indexes = SourceIndexes()
         self._original: Result | None = None
 
     @classmethod
-    def from_result(cls, result: Result, location: Location) -> JobResult:
-        """Returns a copy of `result` that knows its store, `location`."""
+    def from_result(cls, result: Result, location: Location, indexes: SourceIndexes | None = None) -> JobResult:
+        """Returns a copy of `result` that knows its store, `location`, and the `indexes` of the job's DataFrames."""
         copy = cls(*_list_values(result), location=location)
+        copy._indexes = indexes or SourceIndexes()
         copy._original = result
         return copy
 
@@ -90,8 +96,8 @@ class JobResult(Result):
             return NotImplemented
         return _list_values(self) == _list_values(other)
 
-    def __reduce__(self) -> tuple[Callable[[Result, Location], JobResult], tuple[Result, Location]]:
-        return self.from_result, (Result(*_list_values(self)), self.location)
+    def __reduce__(self) -> tuple[Callable[..., JobResult], tuple[Result, Location, SourceIndexes]]:
+        return self.from_result, (Result(*_list_values(self)), self.location, self._indexes)
 
     @property
     def history(self) -> list[dict[str, Any]]:
@@ -118,17 +124,14 @@ class JobResult(Result):
 
         Returns:
             The columns `file`, `row`, `prompt` and `expected`; those of `sheet_row`, `answer`, `rejected` and
-            `confidence` that the run has; and a column for each score. Text is exactly as it was.
+            `confidence` that the run has; and a column for each score. Text is exactly as it was. Rows of a DataFrame
+            have its index, so `frame.loc[errors.index]` selects them.
 
         Raises:
             ArtifactError: The run has no scores of single rows, or the store has lost them.
             ConfigError: The evaluation has no such target, or pandas is not installed.
         """
-        try:
-            import pandas
-        except ImportError:
-            raise ConfigError("read_errors", "needs the package `pandas`", hint="pip install pandas") from None
-
+        _require_pandas("read_errors")
         sheets = self.details.get(ERROR_SHEETS, {})
         if not sheets:
             allowed = "finished trainings and evaluations with stored row scores, so no embedders or rerankers"
@@ -140,8 +143,30 @@ class JobResult(Result):
 
         name = name_table_file(label)
         table = parse_error_table(self._read_run_file(name), f"{self.run}/{name}")
-        frame = pandas.DataFrame(table.to_columns())
-        return frame.astype({name: "Int64" for name in ("row", "sheet_row") if name in frame})
+        return _make_frame(table.to_columns(), table.rows, self._indexes.validation)
+
+    def read_suspects(self) -> pandas.DataFrame:
+        """Reads the training rows whose label may be wrong from the store, the most suspect rows first.
+
+        Returns:
+            The columns `file`, `row`, `label`, `likelier_label`, `suspicion` and `input`, and `sheet_row` if the run
+            has it. Rows of a DataFrame have its index, so `frame.loc[suspects.index]` selects them.
+
+        Raises:
+            ArtifactError: The run has checked no labels, or the store has lost its suspects.
+            ConfigError: pandas is not installed.
+        """
+        _require_pandas("read_suspects")
+        if "suspects" not in self.details.get("baselines", {}):
+            allowed = "finished trainings on labels that were compared with the linear classifier"
+            raise ArtifactError(f"run `{Path(self.run).name}`", "has no suspect labels", allowed=allowed)
+
+        where = f"{self.run}/{SUSPECTS_FILE}"
+        content = self._read_run_file(SUSPECTS_FILE)
+        if content is None:
+            raise ArtifactError(where, "is missing")
+        suspects = parse_suspect_labels(content, where)
+        return _make_frame(tabulate_suspects(suspects), suspects, self._indexes.train)
 
     def _find_run(self) -> str:
         """The name of this result's run, which a later version may have archived. A cluster is not asked for that."""
@@ -231,6 +256,8 @@ class PythonAccess:
         for target in sheets:
             argument = repr(target) if "targets" in result.details else ""
             lines.append(Line("errors", code=f"result.read_errors({argument})"))
+        if result.details.get("baselines", {}).get("suspects", {}).get("num_contradicted"):
+            lines.append(Line("suspects", code="result.read_suspects()"))
         return lines
 
     def suggest_promotion(self, artifact: str) -> str:
@@ -293,6 +320,22 @@ def _list_points(events: Sequence[Mapping[str, Any]], name: str) -> list[tuple[f
 
 def _list_values(result: Result) -> list[Any]:
     return [getattr(result, one.name) for one in fields(Result)]
+
+
+def _require_pandas(function: str) -> None:
+    """Raises ConfigError if pandas is not installed, as on a light client."""
+    try:
+        importlib.import_module("pandas")
+    except ImportError:
+        raise ConfigError(function, "needs the package `pandas`", hint="pip install pandas") from None
+
+
+def _make_frame(columns: Mapping[str, Sequence[Any]], rows: Sequence[PlacedRow], indexes: Indexes) -> pandas.DataFrame:
+    """A DataFrame of `columns`, which describe `rows`."""
+    import pandas
+
+    frame = pandas.DataFrame(columns, index=find_index(rows, indexes))
+    return frame.astype({name: "Int64" for name in ("row", "sheet_row") if name in frame})
 
 
 def _render_span(span: Mapping[str, Any]) -> str:

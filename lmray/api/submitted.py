@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from lmray.api.data import SourceIndexes
 from lmray.api.location import Location
 from lmray.api.results import JobResult
 from lmray.common.logs import get_logger
@@ -22,13 +23,14 @@ class SubmittedJob(Run):
 
     location: Location
     """The cluster's `address`, and the `store` that the job writes to."""
+    _indexes: SourceIndexes = field(default_factory=SourceIndexes, repr=False, compare=False)
 
     def result(self) -> JobResult:
         """Waits for the job's result, and shows its progress in a notebook. An interrupt ends the wait, and not the
         job. Raises RemoteError if the job failed; an error of lmray also keeps its own class, such as DataError."""
         try:
             with display_polled(self._read_progress) if is_in_notebook() else nullcontext():
-                return JobResult.from_result(super().result(), self.location)
+                return JobResult.from_result(super().result(), self.location, self._indexes)
         except KeyboardInterrupt:
             stop = f"lmray jobs stop {self.id} --address {self.location.address}"
             logger.info(f"job `{self.id}` goes on: the same call waits for it again, and `{stop}` stops it")

@@ -19,6 +19,7 @@ from lmray.config.uploaded import UPLOADS_FOLDER
 from lmray.errors import DataError
 from lmray.store.metrics.page import Cell
 from lmray.store.runs.layout import UPLOAD_FOLDER
+from lmray.store.storage.snapshots import find_snapshots
 
 MAX_SHEET_BYTES = 128 * 2**20
 """A larger CSV file is not read again for the numbers that a spreadsheet gives its rows."""
@@ -106,8 +107,11 @@ def shorten_files(rows: Iterable[PlacedRow]) -> dict[str, str]:
 
 
 def make_place_cell(row: PlacedRow, names: Mapping[str, str]) -> Cell:
-    """`file:row`, with the whole path as its tooltip. `names` are those of `shorten_files`."""
+    """`file:row`, or the position of a row from memory, with the whole path as its tooltip. `names` are those of
+    `shorten_files`."""
     name = names[row.file] or "a row"
     text = name if row.row is None else f"{name}:{row.row}"
     note = "" if row.sheet_row is None else f"sheet row {row.sheet_row}"
+    if row.row is not None and find_snapshots(row.file):  # the user has never seen this file
+        text = f"iloc[{row.row - 1}]"
     return Cell(text, "unwrapped" if len(name) <= MAX_FILE_CHARS else "text", title=row.file, note=note)

@@ -79,11 +79,17 @@ def rank_suspects(rows: Sequence[TrainingRow], labels: Sequence[str], scores_NL:
     return suspects[: max(num_contradicted, math.ceil(MIN_LISTED_SHARE * len(rows)))]
 
 
-def save_suspect_labels(folder: Path, suspects: Sequence[SuspectLabel]) -> None:
+def tabulate_suspects(suspects: Sequence[SuspectLabel]) -> dict[str, list[object]]:
+    """The columns of the sheet and of the DataFrame."""
     head = ["file", "row", "sheet_row", "label", "likelier_label", "suspicion", "input"]
     if all(suspect.sheet_row is None for suspect in suspects):
         head.remove("sheet_row")
-    sheet = format_csv([head, *([getattr(suspect, name) for name in head] for suspect in suspects)])
+    return {name: [getattr(suspect, name) for suspect in suspects] for name in head}
+
+
+def save_suspect_labels(folder: Path, suspects: Sequence[SuspectLabel]) -> None:
+    columns = tabulate_suspects(suspects)
+    sheet = format_csv([list(columns), *zip(*columns.values(), strict=True)])
     # Excel needs the byte order mark to read UTF-8. A lone surrogate, which JSON can hold, has no UTF-8.
     write_atomic(folder / SUSPECTS_FILE, sheet.encode("utf-8-sig", "replace"))
 
@@ -97,9 +103,13 @@ def read_suspect_labels(folder: Path) -> list[SuspectLabel] | None:
     path = folder / SUSPECTS_FILE
     if not path.is_file():
         return None
+    return parse_suspect_labels(path.read_bytes(), str(path))
 
+
+def parse_suspect_labels(content: bytes, where: str) -> list[SuspectLabel]:
+    """The suspects in the `content` of their sheet at `where`. Raises ArtifactError if the sheet is damaged."""
     try:
-        lines = csv.DictReader(io.StringIO(path.read_bytes().decode("utf-8-sig"), newline=""))
+        lines = csv.DictReader(io.StringIO(content.decode("utf-8-sig"), newline=""))
         return [
             SuspectLabel(
                 file=_unescape(line["file"]),
@@ -114,7 +124,7 @@ def read_suspect_labels(folder: Path) -> list[SuspectLabel] | None:
         ]
     except (AttributeError, KeyError, TypeError, ValueError, csv.Error) as error:
         hint = "edit a copy of the sheet, and not the run's own"
-        raise ArtifactError(str(path), f"is not as the run has written it: {error!r}", hint=hint) from None
+        raise ArtifactError(where, f"is not as the run has written it: {error!r}", hint=hint) from None
 
 
 def _unescape(cell: str) -> str:

@@ -24,7 +24,7 @@ PUBLIC_NAMES = {
         "submit": "",
         "trainable": "",
         "Job": "changed",
-        "JobResult": "status run artifact metrics details location history result_grid read_errors",
+        "JobResult": "status run artifact metrics details location history result_grid read_errors read_suspects",
         "Model": "artifact location generate decide export promote",
         "Plan": "lines details",
         "SizeScheduler": "__init__",
