@@ -5,6 +5,7 @@ import re
 import shutil
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import requests
 
@@ -29,8 +30,9 @@ def test_from_rows_to_production_on_the_saved_cluster(head, tiny_model, tmp_path
     store = tmp_path / ".lmray" / "store"
     save_cluster(SavedCluster(head.url))
 
-    job = lmray.new_job(ROWS, model=tiny_model, name="counter").changed({"train.max_steps": 2})
-    assert job.data.train[0].source == lmray.dataset(ROWS)
+    frame = pd.DataFrame(ROWS, index=[f"row-{number}" for number in range(len(ROWS))])
+    job = lmray.new_job(frame, model=tiny_model, name="counter").changed({"train.max_steps": 2})
+    assert job.data.train[0].source == lmray.dataset(frame)
     assert lmray.check(job).details["steps"] == 2
 
     async def cell():
@@ -41,6 +43,8 @@ def test_from_rows_to_production_on_the_saved_cluster(head, tiny_model, tmp_path
 
     result = asyncio.run(cell())
     assert "<img" in result._repr_html_()
+    errors = result.read_errors()
+    assert frame.loc[errors.index, "prompt"].tolist() == errors["prompt"].tolist()
     model = lmray.open_model(result)
     assert len(model.generate(["What follows 3?"], max_tokens=4)) == 1  # which downloads the adapter
     with pytest.raises(RemoteError, match="production"):

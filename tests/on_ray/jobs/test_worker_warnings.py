@@ -162,6 +162,7 @@ def test_a_job_that_must_wait_is_checked_first(command, training, tmp_path):
         wrong = "data.train.0.mapping={prompt: question, completion: completion}"
         code, output = command("submit", "job.yaml", "name=wrong", wrong, "--follow")
         assert code != 0 and "waits for" in output and "`question`" in output, output
+        assert "the cause is above" in output, output
         assert "`question`" in command("jobs", "status", "wrong")[1]
     finally:
         Path("go").touch()

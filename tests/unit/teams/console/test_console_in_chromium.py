@@ -119,7 +119,7 @@ def stop_and_resume(page, queue: InlineQueue) -> None:
     expect(page.get_by_role("button", name="Stop")).to_be_focused()
     run_job(queue)
     see(page, "Your model is ready")
-    expect(page.get_by_role("region", name="Summary")).to_contain_text("linear classifier")
+    expect(page.get_by_role("region", name="Summary")).to_contain_text("most frequent label")
     total = int(re.findall(r"of (\d+)", page.locator(".figures b").first.inner_text())[0])
     assert len(page.locator(".chart .train polyline").get_attribute("points").split()) == total, "each step once"
     check_view(page, "job-finished")
