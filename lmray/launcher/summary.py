@@ -601,7 +601,9 @@ def _advise_against_promotion(result: Result) -> str | None:
 def _list_warnings(result: Result) -> list[str]:
     """Each warning once. Those about held-out rows that a model was trained on come first."""
     details = result.details
-    logged = list(dict.fromkeys([*details.get("warnings", ()), *details.get("plan_warnings", ())]))
+    planned = details.get("plan_warnings", ())
+    logged = [text for text in details.get("warnings", ()) if not _is_foreseen(text, planned)]
+    logged += planned
 
     leaks = []
     for label, count in details.get("seen_rows", {}).items():  # of an evaluation
@@ -612,6 +614,13 @@ def _list_warnings(result: Result) -> list[str]:
         own = [text for text in logged if any(phrase in text for phrase in LEAK_PHRASES)]
         leaks += own or [f"the model was trained on {count:,.0f} of the held-out rows"]
     return list(dict.fromkeys([*leaks, *logged]))
+
+
+def _is_foreseen(warning: str, planned: Sequence[str]) -> bool:
+    """Whether `warning` is that of an evaluation about unscored labels, and one of the `planned` warnings, which also
+    has a remedy, names the same labels."""
+    labels = warning.partition(" scored rows has the label ")[2].rpartition(", which")[0]
+    return bool(labels) and any(f" row has the label {labels}" in text for text in planned)
 
 
 def _list_outputs(result: Result, access: Access | None) -> list[Line]:

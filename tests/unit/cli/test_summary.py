@@ -17,6 +17,7 @@ import typer
 from lmray.cli.run import JOB_VARIABLE, format_result, print_result_and_exit, run_to_completion
 from lmray.cli.submit import find_cluster_access, follow_and_exit, print_logs, print_submitted
 from lmray.context import Result
+from lmray.data.label_counts import describe_unmet
 from lmray.errors import DataError, RemoteError, decode_remote_error, encode_error
 from lmray.launcher.summary import StoreAccess, summarize
 from lmray.launcher.tracker import reporting_to
@@ -24,6 +25,7 @@ from lmray.on_ray.jobs.submission import MISSING_PACKAGE_HINT
 from lmray.on_ray.serve_state import AdapterStatus, DeploymentStatus, EndpointStatus
 from lmray.store.storage.target import SavedCluster
 from lmray.train.planning.data_facts import _describe_findings
+from lmray.train.planning.label_facts import _find_gaps
 from lmray.train.planning.seen_rows import find_seen_warnings
 
 ADDRESS = "http://head:8265"
@@ -171,6 +173,18 @@ def test_a_trainings_leak_gives_one_warning_which_comes_first():
         leak, other = [line.text for line in summary.lines if line.label == "warning"]
         assert "7 " in leak and other == "another"
         assert not planned or leak == planned[0]
+
+
+def test_a_label_that_the_scores_do_not_cover_gives_one_warning():
+    job = cast("Any", SimpleNamespace(data=SimpleNamespace(eval=SimpleNamespace(split=None))))
+    planned = list(_find_gaps(job, [{"label": "rare", "train": 3, "eval": 0, "scored": 0}]))
+
+    def count_warnings(labels: set[str]) -> int:
+        details = {"warnings": [describe_unmet(labels, ["usual"])], "plan_warnings": planned}
+        return sum(line.label == "warning" for line in summarize(replace(TRAINED, details=details), None).lines)
+
+    assert count_warnings({"usual", "rare"}) == 1
+    assert count_warnings({"usual", "rare", "unused"}) == 2
 
 
 def test_a_sweep_ends_with_baseline_winner_and_values():
