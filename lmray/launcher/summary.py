@@ -310,7 +310,8 @@ def summarize(result: Result, access: Access | None) -> Summary:
     redacted = [Line(line.label, redact_urls(line.text), redact_urls(line.code)) for line in lines]
 
     table = _tabulate_answer(result)
-    return Summary(status, Table(*redact_urls([table.head, table.rows, table.notes])), redacted)
+    table = Table(redact_urls(table.head), redact_urls(table.rows), redact_urls(table.notes))
+    return Summary(status, table, redacted)
 
 
 def _compare_with_baselines(result: Result, access: Access | None) -> list[Line]:
