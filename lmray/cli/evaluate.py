@@ -112,9 +112,9 @@ def evaluate(
 def _submit_evaluation(arguments: tuple[Any, ...], as_json: bool) -> NoReturn:
     """With --address: the job is made here on the head, which sees the store, and then waits in the queue."""
     from lmray.cli.submit import follow_and_exit, print_submitted
-    from lmray.cli.summary import StoreAccess
     from lmray.config.paths import is_relative
     from lmray.evaluate.command import EvaluateCommand, make_job
+    from lmray.launcher.summary import StoreAccess
     from lmray.on_ray.jobs.submission import submit
 
     command = EvaluateCommand(*arguments)

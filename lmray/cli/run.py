@@ -38,10 +38,10 @@ from lmray.store.storage.target import needs_local_option
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from lmray.cli.summary import StoreAccess
     from lmray.context import Result
     from lmray.job import Job
     from lmray.launcher.command_line import CommandLine
+    from lmray.launcher.summary import StoreAccess, Summary
     from lmray.launcher.supervisor import ExitInfo
     from lmray.launcher.tracker import JobTracker
     from lmray.on_ray.jobs.queue import Submission
@@ -54,8 +54,8 @@ EXIT_CODES = {"succeeded": 0, "already-done": 0, "failed": 1, "stopped": 130}
 MAX_SUMMARY_WIDTH = 100
 MAX_KEPT_WARNINGS = 50
 """How many of a run's warnings its result gets. A long run may warn at every step."""
-COLORS = {"succeeded": "green", "already-done": "green", "failed": "red", "regressed": "red", "warning": "yellow"}
-"""By the first word of a summary's line."""
+COLORS = {"good": "green", "warn": "yellow", "bad": "red"}
+"""By the tone of a summary's line."""
 
 
 def run(
@@ -112,13 +112,13 @@ def run_job_file(
             # No digest of its data leaves a site, so new data gets the earlier result.
             found = f"federation `{job.name}` finished earlier, and lmray cannot tell whether its sites' data is new"
             print_stderr(f"note: {found}; to retrain, give it another `name`")
-    access = replace(_find_store_access(job.storage), command=command)
+    access = replace(find_store_access(job.storage), command=command)
     print_result_and_exit(result, as_json=as_json, access=access)
 
 
-def _find_store_access(storage: str | None) -> StoreAccess:
-    """How the user's next command reaches the store of a job that has run in this process."""
-    from lmray.cli.summary import StoreAccess
+def find_store_access(storage: str | None) -> StoreAccess:
+    """How the user's next command reaches the store that this process has opened as `storage`."""
+    from lmray.launcher.summary import StoreAccess
 
     options = ["--store", storage] if storage else []
     if _is_in_job_log():  # Ray does not tell a job the address that it was submitted to
@@ -131,6 +131,14 @@ def _find_store_access(storage: str | None) -> StoreAccess:
 def _is_in_job_log() -> bool:
     """Whether stdout goes to the log of a submitted job. A command with `--address` sends its stdout to the client."""
     return JOB_VARIABLE in os.environ and CLIENT.get() is None
+
+
+def _are_streams_joined() -> bool:
+    """Whether stdout and stderr go to one file or pipe, as after `2>&1`."""
+    try:
+        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    except (AttributeError, OSError):  # a stream is closed, or is kept in memory for a client
+        return False
 
 
 def _can_supervise() -> bool:
@@ -324,39 +332,50 @@ def make_stopped_result(job: Job) -> Result:
 def print_result_and_exit(
     result: Result, *, as_json: bool, access: StoreAccess | None = None, is_followed: bool = False
 ) -> NoReturn:
-    """Prints the summary for a person, and JSON or every metric for a script. A job's log may be read by both.
+    """Prints the summary for a person, and JSON or every metric for a script. A log may be read by both.
 
     Args:
         access: How the next command reaches the run's store. Without it, the summary suggests no command.
-        is_followed: Whether the job's log has been streamed to stderr, which then ends with the summary in any case.
+        is_followed: Whether the job's log has been streamed to stderr, which ends with the summary even with `as_json`.
     """
-    if not as_json and has_terminal_output():
-        print_summary(result, access)
-    elif not as_json and _is_in_job_log():
-        from lmray.cli.summary import format_summary
+    from lmray.launcher.summary import summarize
 
-        summary = format_summary(result, access, width=MAX_SUMMARY_WIDTH)
+    if as_json:
+        emit(result.to_json(), "", as_json=True)
+        if is_followed:
+            print_summary(result, access, to_stderr=True)
+    elif has_terminal_output():
+        print_summary(result, access)
+    elif _is_in_job_log() or _are_streams_joined():
+        summary = summarize(result, access).format_text(MAX_SUMMARY_WIDTH)
         # A script that looks for a line, such as the artifact's, must not find it twice.
         others = [line for line in format_result(result) if not line or line not in summary]
         print("\n".join([*others, "", *summary]), flush=True)
     else:
-        emit(result.to_json(), "\n".join(format_result(result)), as_json=as_json)
-        if is_followed:
-            print_summary(result, access, to_stderr=True)
+        print("\n".join(format_result(result)), flush=True)
+        print_summary(result, access, to_stderr=True)
     raise typer.Exit(EXIT_CODES[result.status])
 
 
 def print_summary(result: Result, access: StoreAccess | None, *, to_stderr: bool = False) -> None:
-    from lmray.cli.summary import format_summary
+    from lmray.launcher.summary import summarize
+
+    text = format_for_terminal(summarize(result, access))
+    typer.echo(f"\n{text}", err=to_stderr)  # it removes the colors outside a terminal
+
+
+def format_for_terminal(summary: Summary) -> str:
+    """`summary` in the terminal's width, with colors."""
+    from lmray.launcher.summary import TONES
 
     width = min(shutil.get_terminal_size((MAX_SUMMARY_WIDTH, 24)).columns, MAX_SUMMARY_WIDTH)
-    lines = [""]
-    for line in format_summary(result, access, width=max(width, 40)):
+    lines = []
+    for line in summary.format_text(max(width, 40)):
         word = line.partition(" ")[0]
-        if word in COLORS and not os.environ.get("NO_COLOR"):
-            line = typer.style(word, fg=COLORS[word], bold=True) + line.removeprefix(word)
+        if word in TONES and not os.environ.get("NO_COLOR"):
+            line = typer.style(word, fg=COLORS[TONES[word]], bold=True) + line.removeprefix(word)
         lines.append(line)
-    typer.echo("\n".join(lines), err=to_stderr)  # it removes the colors outside a terminal
+    return "\n".join(lines)
 
 
 def format_result(result: Result) -> list[str]:

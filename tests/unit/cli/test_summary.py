@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 import sys
-from contextlib import suppress
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
@@ -15,12 +16,17 @@ import typer
 
 from lmray.cli.run import JOB_VARIABLE, format_result, print_result_and_exit, run_to_completion
 from lmray.cli.submit import find_cluster_access, follow_and_exit, print_logs, print_submitted
-from lmray.cli.summary import StoreAccess, format_summary
 from lmray.context import Result
-from lmray.errors import RemoteError
+from lmray.data.label_counts import describe_unmet
+from lmray.errors import DataError, RemoteError, decode_remote_error, encode_error
+from lmray.launcher.summary import StoreAccess, summarize
 from lmray.launcher.tracker import reporting_to
 from lmray.on_ray.dashboard.serve_state import AdapterStatus, DeploymentStatus, EndpointStatus
+from lmray.on_ray.jobs.submission import MISSING_PACKAGE_HINT
 from lmray.store.storage.target import SavedCluster
+from lmray.train.planning.data_facts import _describe_findings
+from lmray.train.planning.label_facts import _find_gaps
+from lmray.train.planning.seen_rows import find_seen_warnings
 
 ADDRESS = "http://head:8265"
 PERFECT = {"eval.accuracy": {"low": 0.8389, "high": 1.0, "num_examples": 20}}
@@ -43,8 +49,8 @@ TRAINED = Result(
 )
 
 
-def summarize(result: Result) -> str:
-    lines = format_summary(result, StoreAccess(), width=100)
+def describe_run(result: Result) -> str:
+    lines = summarize(result, StoreAccess()).format_text(100)
     assert len(lines) <= 20
     assert max(map(len, lines)) <= 100
     return "\n".join(" ".join(line.split()) for line in lines)
@@ -71,7 +77,7 @@ def saved_cluster(monkeypatch):
 
 
 def test_a_training_ends_with_its_score_warnings_report_and_pinned_promotion():
-    text = summarize(TRAINED)
+    text = describe_run(TRAINED)
     assert text.index("accuracy 0 1 [0.839, 1] +1 [+0.678, +1]") < text.index("\nloss")
     assert "20 held-out rows" in text
     assert "1.5 GiB" in text
@@ -85,7 +91,7 @@ def test_a_training_ends_with_its_score_warnings_report_and_pinned_promotion():
 def test_a_model_that_is_worse_than_its_base_is_not_suggested_for_promotion(high, may_be_chance):
     deltas = {} if high is None else {"eval.accuracy": {"delta": -0.3, "low": -0.5, "high": high, "num_examples": 20}}
     metrics = {"eval.accuracy": 0.4, "base.accuracy": 0.7, "eval.loss": 0.5, "base.loss": 2.0}
-    text = summarize(replace(TRAINED, metrics=metrics, details={"deltas": {"tuned": deltas}}))
+    text = describe_run(replace(TRAINED, metrics=metrics, details={"deltas": {"tuned": deltas}}))
     assert "worse than its base model: accuracy 0.4 against 0.7" in text
     assert ("chance" in text) is may_be_chance
     assert "promote" not in text
@@ -97,7 +103,7 @@ def test_a_federations_decline_is_judged_by_the_intervals_of_both_models():
         intervals = {"base": {"eval.accuracy": {"low": low, "high": 0.95}}}
         intervals["tuned"] = {"eval.accuracy": {"low": 0.3, "high": 0.5}}
         metrics = {"eval.accuracy": 0.4, "base.accuracy": 0.7}
-        return summarize(replace(TRAINED, metrics=metrics, details={"intervals": intervals}))
+        return describe_run(replace(TRAINED, metrics=metrics, details={"intervals": intervals}))
 
     assert "chance" in describe(0.45)
     assert "worse" in describe(0.6) and "chance" not in describe(0.6)
@@ -108,7 +114,7 @@ def test_a_smaller_model_is_suggested_unless_it_is_surely_worse(compressed):
     def describe(high):
         deltas = {"tuned": {"eval.accuracy": {"delta": -0.1, "low": -0.2, "high": high, "num_examples": 20}}}
         metrics = {"eval.accuracy": 0.8, "base.accuracy": 0.9}
-        return summarize(replace(TRAINED, metrics=metrics, details={"deltas": deltas, **compressed}))
+        return describe_run(replace(TRAINED, metrics=metrics, details={"deltas": deltas, **compressed}))
 
     assert "smaller model" in describe(0.1) and "promote" in describe(0.1)
     assert "`output.quantize`" in describe(-0.05) and "promote" not in describe(-0.05)
@@ -116,7 +122,7 @@ def test_a_smaller_model_is_suggested_unless_it_is_surely_worse(compressed):
 
 def test_only_the_main_score_in_its_own_direction_decides_on_the_promotion():
     def is_suggested(metrics) -> bool:
-        return "promote" in summarize(replace(TRAINED, metrics=metrics, details={}))
+        return "promote" in describe_run(replace(TRAINED, metrics=metrics, details={}))
 
     assert not is_suggested({"eval.loss": 2.0, "base.loss": 1.0})
     assert is_suggested({"eval.loss": 1.0, "base.loss": 2.0})
@@ -128,12 +134,12 @@ def test_only_the_main_score_in_its_own_direction_decides_on_the_promotion():
 
 def test_a_stored_interval_of_no_width_is_not_shown():
     old = {"deltas": {"tuned": {"eval.accuracy": {"delta": 1.0, "low": 1.0, "high": 1.0, "num_examples": 20}}}}
-    assert "accuracy 0 1 +1\n" in summarize(replace(TRAINED, status="already-done", details=old))
+    assert "accuracy 0 1 +1\n" in describe_run(replace(TRAINED, status="already-done", details=old))
 
 
 def test_many_long_warnings_are_cut_and_counted():
     warnings = [f"problem {number} " + "word " * 30 for number in range(9)]
-    text = summarize(replace(TRAINED, details={"warnings": warnings}))
+    text = describe_run(replace(TRAINED, details={"warnings": warnings}))
     assert "problem 2" in text
     assert "6 more" in text
 
@@ -142,7 +148,7 @@ def test_an_evaluation_of_many_targets_has_a_row_for_each_and_its_regressions():
     targets = {f"version-{number}": {"eval.loss": 1.0, "eval.accuracy": 1.0} for number in range(5)}
     details = {"targets": targets, "reference": "version-0", "deltas": {"version-4": GAIN}}
     details |= {"intervals": {"version-4": PERFECT}, "worse": ["eval.f1 fell"], "seen_rows": {"version-1": 7}}
-    text = summarize(Result("failed", "/store/runs/e", details=details))
+    text = describe_run(Result("failed", "/store/runs/e", details=details))
     assert "version-4 1 [0.839, 1] +1 [+0.678, +1]" in text
     assert "eval.f1 fell" in text
     assert "version-1 was trained on 7" in text
@@ -151,16 +157,40 @@ def test_an_evaluation_of_many_targets_has_a_row_for_each_and_its_regressions():
 
 def test_seen_rows_are_named_once_and_before_other_warnings():
     warnings = ["one", "two", "three", "`router` was trained on 180 of the 200 rows, so its scores are too good"]
-    text = summarize(replace(TRAINED, details={"seen_rows": {"router": 180}, "warnings": warnings}))
+    text = describe_run(replace(TRAINED, details={"seen_rows": {"router": 180}, "warnings": warnings}))
     assert text.count("was trained on") == 1
     assert "too good" in text
     assert "and 1 more" in text
 
 
+def test_a_trainings_leak_gives_one_warning_which_comes_first():
+    findings = {"overlap": 7, "unused_columns": {}}
+    overlap = list(_describe_findings(findings, {"dropped": {}, "escaped": 0}))
+    inherited = find_seen_warnings({"rows": 20, "seen": 7, "inherited": 7, "parents": ["a@1"], "unknown": []})
+    for planned in (overlap, inherited, []):
+        details = {"warnings": ["another"], "plan_warnings": planned}
+        summary = summarize(replace(TRAINED, metrics={"data.seen_rows": 7}, details=details), None)
+        leak, other = [line.text for line in summary.lines if line.label == "warning"]
+        assert "7 " in leak and other == "another"
+        assert not planned or leak == planned[0]
+
+
+def test_a_label_that_the_scores_do_not_cover_gives_one_warning():
+    job = cast("Any", SimpleNamespace(data=SimpleNamespace(eval=SimpleNamespace(split=None))))
+    planned = list(_find_gaps(job, [{"label": "rare", "train": 3, "eval": 0, "scored": 0}]))
+
+    def count_warnings(labels: set[str]) -> int:
+        details = {"warnings": [describe_unmet(labels, ["usual"])], "plan_warnings": planned}
+        return sum(line.label == "warning" for line in summarize(replace(TRAINED, details=details), None).lines)
+
+    assert count_warnings({"usual", "rare"}) == 1
+    assert count_warnings({"usual", "rare", "unused"}) == 2
+
+
 def test_a_sweep_ends_with_baseline_winner_and_values():
     details = {"trials": 4, "best": "002", "values": {"adapter.r": 8}, "intervals": {"tuned": PERFECT}}
     details["baseline"] = {"trial": "001", "metrics": {"eval.accuracy": 0.4, "model.bytes": 2**30}}
-    text = summarize(replace(TRAINED, metrics={"eval.accuracy": 1.0, "model.bytes": 2**29}, details=details))
+    text = describe_run(replace(TRAINED, metrics={"eval.accuracy": 1.0, "model.bytes": 2**29}, details=details))
     assert "accuracy 0.4 1 [0.839, 1]" in text
     assert "1.0 GiB 512.0 MiB" in text
     assert "adapter.r=8" in text
@@ -169,7 +199,7 @@ def test_a_sweep_ends_with_baseline_winner_and_values():
 def test_a_pipeline_whose_gate_refuses_suggests_no_promotion():
     step = {"state": "failed", "seconds": 70.0, "metrics": TRAINED.metrics, "gate": [{"passed": False}]}
     details = {"steps": {"train": step}, "intervals": {"train": PERFECT}, "failed": ["train: does not pass"]}
-    text = summarize(replace(TRAINED, status="failed", details=details))
+    text = describe_run(replace(TRAINED, status="failed", details=details))
     assert "train failed 1 min 10 s accuracy 1 [0.839, 1]\n" in text
     assert "does not pass" in text
     assert "promote" not in text
@@ -192,28 +222,41 @@ def test_a_pipeline_whose_gate_refuses_suggests_no_promotion():
     ids=["generate", "synthesize", "federate", "curve", "stopped sweep", "endpoint"],
 )
 def test_other_kinds_name_only_what_they_have(result, shown, absent):
-    assert shown in summarize(result)
-    assert absent not in summarize(result)
+    assert shown in describe_run(result)
+    assert absent not in describe_run(result)
 
 
-def test_a_pipe_gets_every_line_a_terminal_the_summary_and_a_jobs_log_both(capsys, monkeypatch):
-    def read_output() -> list[str]:
-        with suppress(typer.Exit):
-            print_result_and_exit(TRAINED, as_json=False, access=StoreAccess())
-        return capsys.readouterr().out.splitlines()
+def print_result(*, as_json: bool = False) -> None:
+    with suppress(typer.Exit):
+        print_result_and_exit(TRAINED, as_json=as_json, access=StoreAccess())
 
-    piped = read_output()
-    assert piped == "\n".join(format_result(TRAINED)).splitlines()
 
-    monkeypatch.setenv(JOB_VARIABLE, "{}")
-    logged = read_output()
-    assert all(logged.count(line) == 1 for line in piped if line)
-
+def test_a_pipe_gets_every_line_and_a_person_the_summary(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "100")
+    print_result()
+    piped = capsys.readouterr()
+    assert piped.out == "\n".join(format_result(TRAINED)) + "\n"
+
+    print_result(as_json=True)
+    assert capsys.readouterr() == (json.dumps(TRAINED.to_json()) + "\n", "")
+
     make_terminal(monkeypatch, sys.stdout)
-    shown = read_output()
-    assert "1609695232" not in "".join(shown)
-    assert logged[-len(shown) :] == shown
+    print_result()
+    shown = capsys.readouterr()
+    assert "[0.839, 1]" in shown.out and "1609695232" not in shown.out
+    assert shown == (piped.err, "")
+
+
+@pytest.mark.parametrize("is_job", [False, True])
+def test_a_log_of_both_streams_has_each_line_once(tmp_path, monkeypatch, is_job):
+    if is_job:
+        monkeypatch.setenv(JOB_VARIABLE, "{}")
+    with open(tmp_path / "log", "w") as log, redirect_stdout(log), redirect_stderr(io.StringIO() if is_job else log):
+        print_result()
+
+    logged = (tmp_path / "log").read_text().splitlines()
+    assert all(logged.count(line) == 1 for line in "\n".join(format_result(TRAINED)).splitlines() if line)
+    assert "promote" in logged[-1]
 
 
 @pytest.mark.parametrize("has_terminal", [False, True])
@@ -231,15 +274,43 @@ def test_follow_shows_the_summary_once_and_no_json(capsys, monkeypatch, has_term
     assert ("1609695232" in out) is not has_terminal
 
 
-def test_follow_shows_the_scores_of_a_run_that_failed_by_them(capsys):
+def make_failed_run(log: str, error: RemoteError) -> Any:
     def fail():
-        raise RemoteError("job", "regressed")
+        raise error
 
-    run = make_run(replace(TRAINED, status="failed"))
-    run.result = fail
-    with pytest.raises(RemoteError):
+    return SimpleNamespace(id="big-1", follow=lambda: iter([log]), result=fail)
+
+
+def format_error_log(message: str) -> str:
+    return f"error: {message}\n{json.dumps({'status': 'failed', 'run': '', 'error': message})}\n"
+
+
+def test_follow_shows_the_scores_of_a_run_that_failed_by_them(capsys):
+    result = replace(TRAINED, status="failed", details={**TRAINED.details, "worse": ["eval.f1 fell"]})
+    run = make_failed_run(json.dumps(result.to_json()) + "\n", RemoteError("job", "eval.f1 fell"))
+    with pytest.raises(typer.Exit) as end:
         follow_and_exit(run, None, as_json=False)
-    assert "[0.839, 1]" in capsys.readouterr().err
+
+    shown = capsys.readouterr().err
+    assert end.value.exit_code == 1
+    assert "[0.839, 1]" in shown and shown.count("eval.f1 fell") == 1
+
+
+def test_follow_shows_a_refusal_once_and_keeps_it_in_the_json(capsys):
+    refusal = DataError("rows.csv:3", "has a new label", allowed="billing, network", hint="correct it")
+    error = decode_remote_error(encode_error(refusal), "job `big-1`", hint=MISSING_PACKAGE_HINT)
+    with pytest.raises(typer.Exit):
+        follow_and_exit(make_failed_run(format_error_log(str(refusal)), error), None, as_json=True)
+
+    out, err = capsys.readouterr()
+    assert err.count("billing, network") == 1 and "big-1" in err and "--runtime-env" in err
+    assert json.loads(out) == {"status": "failed", "run": "", "error": str(error)}
+
+
+@pytest.mark.parametrize("log", ["step 1\n", format_error_log("an earlier attempt's")])
+def test_follow_raises_an_error_that_the_log_lacks(log):
+    with pytest.raises(RemoteError, match="killed"):
+        follow_and_exit(make_failed_run(log, RemoteError("job", "was killed")), None, as_json=False)
 
 
 def test_a_followed_log_keeps_its_json_only_for_a_script(capsys, monkeypatch):
