@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from lmray.api.model import Model, open_model
     from lmray.api.results import JobResult, Plan
     from lmray.api.submitted import SubmittedJob
+    from lmray.api.versions import Version, compare, list_versions, rollback
     from lmray.job import (
         EvaluateJob,
         FederateJob,
@@ -47,12 +48,16 @@ __all__ = [
     "SweepJob",
     "SynthesizeJob",
     "TrainJob",
+    "Version",
     "__version__",
     "check",
+    "compare",
     "dataset",
+    "list_versions",
     "load",
     "new_job",
     "open_model",
+    "rollback",
     "run",
     "submit",
     "trainable",
@@ -74,11 +79,15 @@ _MODULES = {
     "SweepJob": "lmray.job",
     "SynthesizeJob": "lmray.job",
     "TrainJob": "lmray.job",
+    "Version": "lmray.api.versions",
     "check": "lmray.api.jobs",
+    "compare": "lmray.api.versions",
     "dataset": "lmray.api.data",
+    "list_versions": "lmray.api.versions",
     "load": "lmray.job",
     "new_job": "lmray.api.jobs",
     "open_model": "lmray.api.model",
+    "rollback": "lmray.api.versions",
     "run": "lmray.api.jobs",
     "submit": "lmray.api.jobs",
     "trainable": "lmray.on_ray.tune.trainable",

@@ -34,8 +34,9 @@ class Location:
         return cls(None, make_absolute(store or store_place()))
 
     @classmethod
-    def choose(cls, *, address: str | None, store: str | None = None, local: bool) -> Location:
+    def choose(cls, *, address: str | None, store: str | os.PathLike[str] | None = None, local: bool) -> Location:
         """Chooses the store as the command line does: arguments first, then the environment, then the saved cluster."""
+        store = None if store is None else os.fspath(store)
         target = find_target("store", address=address, store=store, local=local)
         if target.address is None:
             return cls.here(target.store)

@@ -68,7 +68,6 @@ def open_model(
         ArtifactError: `source` names no model.
         RemoteError: The cluster is unreachable, or does not find the model.
     """
-    store = None if store is None else os.fspath(store)
     if isinstance(source, JobResult):
         if address or store or local:
             found = f"is in {source.location}, so `address`, `store` and `local` do not apply"

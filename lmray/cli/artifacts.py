@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -27,7 +26,7 @@ from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
     from lmray.serve.promotion import PromotionResult
-    from lmray.store.artifacts.artifact import Artifact, Artifacts
+    from lmray.store.artifacts.artifact import Artifacts
 
 COLUMNS = ("artifact", "kind", "stages", "base", "size", "created", "owner", "score", "rows", "endpoints")
 app = typer.Typer(help="Model registry: list, promote, export and import models and adapters.", no_args_is_help=True)
@@ -47,41 +46,37 @@ def _open_registry(store: str | None) -> Artifacts:
 
 
 @app.command("list")
-def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
-    """List every version of every artifact, oldest first, with its owner, main score and endpoints."""
-    from lmray.store.artifacts.overview import find_endpoints, find_main_scores
+def list_(
+    name: Annotated[str | None, typer.Argument(metavar="NAME", help="Name of an artifact. Default: all.")] = None,
+    store: StoreOption = None,
+    as_json: AsJson = False,
+) -> None:
+    """List the versions of artifacts, oldest first, with their owners, main scores and endpoints."""
+    from lmray.api.versions import summarize_versions
+    from lmray.store.artifacts.overview import MainScore
     from lmray.store.audit.owners import format_owner
 
-    registry = _open_registry(store)
-    endpoints = find_endpoints(registry.store)
-    rows = []
+    entries = summarize_versions(_open_registry(store), name)
     lines = []
-    for name in registry.names():
-        stages = registry.stages(name)
-        versions = registry.versions(name)
-        scores = find_main_scores(registry.store, versions)
-        for version in versions:
-            summary = _summarize(version, stages)
-            score = scores[version.ref]
-            served_by = None if endpoints is None else endpoints.get(version.ref, [])
-            rows.append(summary | {"score": asdict(score) if score else None, "endpoints": served_by})
+    for entry in entries:
+        score = MainScore(**entry["score"]) if entry["score"] else None
+        cells = entry | {"owner": format_owner(entry["owner"]), "score": score}
+        if entry["decides"]:
+            cells["kind"] = f"{entry['kind']},decides"
+        cells["rows"] = score.digest[:6] if score and score.digest else None
+        cells["endpoints"] = "?" if entry["endpoints"] is None else ",".join(entry["endpoints"])
+        lines.append([cells[column] or "-" for column in COLUMNS])
 
-            cells = summary | {"owner": format_owner(version.owner), "score": score}
-            if summary["decides"]:
-                cells["kind"] = f"{version.kind},decides"
-            cells["rows"] = score.digest[:6] if score and score.digest else None
-            cells["endpoints"] = "?" if served_by is None else ",".join(served_by)
-            lines.append([cells[column] or "-" for column in COLUMNS])
-
-    text = format_table(COLUMNS, lines) if rows else "no artifacts yet"
-    if not rows:
+    text = format_table(COLUMNS, lines) if entries else "no artifacts yet"
+    if not entries:
         print_store(store)
-    emit({"artifacts": rows}, text, as_json=as_json)
+    emit({"artifacts": entries}, text, as_json=as_json)
 
 
 @app.command()
 def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Show a version with its metrics and stage history."""
+    from lmray.api.versions import summarize_version
     from lmray.store.artifacts.evaluations import Evaluations
     from lmray.store.artifacts.overview import find_endpoints
     from lmray.store.artifacts.verdicts import read_verdicts
@@ -91,7 +86,7 @@ def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson 
     value = asdict(version)
     if not version.origin:
         del value["origin"]
-    value["decides"] = _decides(version)
+    value["decides"] = summarize_version(version, {})["decides"]
     value["registered"] = registry.read_registration_time(version)
     endpoints = find_endpoints(registry.store)
     value["endpoints"] = None if endpoints is None else endpoints.get(version.ref, [])
@@ -122,6 +117,7 @@ def add(
     as_json: AsJson = False,
 ) -> None:
     """Import an external model or adapter. An adapter is first checked against its base model."""
+    from lmray.api.versions import summarize_version
     from lmray.models.importing.add import import_artifact
     from lmray.models.importing.folder import ImportRequest
     from lmray.models.loading.adapter_folder import read_adapter_folder
@@ -140,7 +136,7 @@ def add(
         _print_promotion(promote_version(registry, added.artifact.ref, stage))
     for note in added.notes:
         print_stderr(f"note: {note}")
-    summary = _summarize(added.artifact, registry.stages(name)) | {"notes": list(added.notes)}
+    summary = summarize_version(added.artifact, registry.stages(name)) | {"notes": list(added.notes)}
     kind_text = f", an adapter of {summary['base']}" if added.artifact.kind == "adapter" else ", a full model"
     if added.pooling is not None:
         kind_text = f", {LABELS[added.pooling]}"
@@ -183,9 +179,12 @@ def promote(
 @app.command()
 def rollback(name: NameArgument, stage: StageArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Roll a stage back to its previous version."""
-    registry = _open_registry(store)
-    version = registry.rollback(name, stage)
-    value = {"artifact": version.ref, "stage": stage} | _warn_of_endpoints(registry, version, stage)
+    from lmray.serve.promotion import roll_back_stage
+
+    restored = roll_back_stage(_open_registry(store), name, stage)
+    _print_promotion(restored)
+    version = restored.version
+    value = {"artifact": version.ref, "stage": stage} | restored.to_json()
     emit(value, f"{name}@{stage} is {version.ref} again", as_json=as_json)
 
 
@@ -328,34 +327,3 @@ def _print_promotion(promoted: PromotionResult) -> None:
         print_stderr(str(promoted.scores))
     for warning in promoted.warnings:
         print_stderr(f"warning: {warning}")
-
-
-def _warn_of_endpoints(registry: Artifacts, version: Artifact, stage: str) -> dict[str, list[str]]:
-    """Prints which endpoints cannot follow `stage`, and returns what that adds to the JSON output."""
-    from lmray.serve.promotion_warnings import list_promotion_warnings
-
-    warnings = list_promotion_warnings(registry, version, stage)
-    for warning in warnings:
-        print_stderr(f"warning: {warning}")
-    return {"warnings": warnings} if warnings else {}
-
-
-def _decides(artifact: Artifact) -> bool:
-    """Whether it is a decision model: a language model with a trained question, or an embedder with a head."""
-    from lmray.models.chat import DECISION_FILE
-
-    return DECISION_FILE in artifact.files
-
-
-def _summarize(artifact: Artifact, stages: dict[str, str]) -> dict[str, Any]:
-    return {
-        "artifact": artifact.ref,
-        "kind": artifact.kind,
-        "decides": _decides(artifact),
-        "stages": ",".join(stage for stage, version in stages.items() if version == artifact.id) or "-",
-        "base": artifact.base.get("source", "-"),
-        "size": human_bytes(artifact.num_bytes),
-        "created": time.strftime("%Y-%m-%d %H:%M", time.localtime(artifact.created)),
-        "metrics": dict(artifact.metrics),
-        "owner": artifact.owner,
-    }

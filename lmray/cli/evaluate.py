@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import shlex
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
+from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import (
     CLIENT,
     AsJson,
@@ -19,6 +21,7 @@ from lmray.cli.output import (
     has_terminal_output,
     print_stderr,
 )
+from lmray.common.redaction import redact_urls
 from lmray.errors import ArtifactError, ConfigError, did_you_mean
 
 if TYPE_CHECKING:
@@ -90,26 +93,31 @@ def evaluate(
     ] = None,
     seed: Annotated[int, typer.Option(help="With --review: seed for the left-right order.")] = 0,
     votes: Annotated[Path | None, typer.Option(help="Votes file from a review page, to add to the run.")] = None,
+    store: StoreOption = None,
     as_json: AsJson = False,
     trust_remote_code: TrustRemoteCode = False,
+    submit_only: Annotated[bool, typer.Option("--submit-only", hidden=True)] = False,
 ) -> None:
     """Evaluate and compare models, or have people review their completions."""
     if review is not None:
-        _write_review(review, out, seed=seed, max_examples=max_examples, as_json=as_json)
+        _write_review(review, out, store=store, seed=seed, max_examples=max_examples, as_json=as_json)
     elif votes is not None:
-        _add_votes(votes, targets or [], as_json=as_json)
+        _add_votes(votes, targets or [], store=store, as_json=as_json)
     else:
         from lmray.cli.run import run_supervised
 
         arguments = (targets or (), tasks, data or (), model, mapping, split, by)
-        arguments += (max_examples, max_new_tokens, name, by_prompt, engine, gpus, trust_remote_code, stratify)
+        arguments += (max_examples, max_new_tokens, name, by_prompt, engine, gpus, trust_remote_code, stratify, store)
         if CLIENT.get() is not None:
-            _submit_evaluation(arguments, as_json)
+            _submit_evaluation(arguments, as_json=as_json, submit_only=submit_only)
         run_supervised(_run_evaluation, (arguments, as_json), {"kind": "evaluate"}, as_json=as_json)
 
 
-def _submit_evaluation(arguments: tuple[Any, ...], as_json: bool) -> NoReturn:
-    """With --address: the job is made here on the head, which sees the store, and then waits in the queue."""
+def _submit_evaluation(arguments: tuple[Any, ...], *, as_json: bool, submit_only: bool) -> NoReturn:
+    """With --address: the job is made here on the head, which sees the store, and then waits in the queue.
+
+    With `submit_only`, only the job's id is printed: `lmray.compare` waits for the job itself.
+    """
     from lmray.cli.submit import follow_and_exit, print_submitted
     from lmray.cli.summary import StoreAccess
     from lmray.config.paths import is_relative
@@ -128,9 +136,14 @@ def _submit_evaluation(arguments: tuple[Any, ...], as_json: bool) -> NoReturn:
         raise ConfigError("--data", "names files of both your machine and the cluster", hint=hint)
 
     run = submit(job, upload=was_sent)
+    if submit_only:
+        emit({"id": run.id}, run.id, as_json=as_json)
+        raise typer.Exit
+
     print_submitted(run, None)
+    options = ["--store", command.store] if command.store else []
     # The head does not know the address by which the client reaches it.
-    access = StoreAccess(is_remote=True, comment="with --address, if you gave one")
+    access = StoreAccess(options, is_remote=True, comment="with --address, if you gave one")
     follow_and_exit(run, access, as_json=as_json)
 
 
@@ -145,25 +158,28 @@ def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:
     print_result_and_exit(result, as_json=as_json)
 
 
-def _write_review(run: str, out: Path | None, *, seed: int, max_examples: int | None, as_json: bool) -> None:
+def _write_review(
+    run: str, out: Path | None, *, store: str | None, seed: int, max_examples: int | None, as_json: bool
+) -> None:
     from lmray.evaluate.review import SHEET, write_sheet
 
-    storage = _find_run(run)
+    storage = _find_run(run, store)
     sheet = out or storage.folder / SHEET
     count = write_sheet(storage.folder, sheet, seed=seed, max_examples=max_examples)
     storage.push()
-    print_stderr(f"{count} prompts; next: lmray evaluate --votes FILE {run}")
+    option = f" --store {shlex.quote(redact_urls(store))}" if store else ""
+    print_stderr(f"{count} prompts; next: lmray evaluate --votes FILE {run}{option}")
     emit({"sheet": str(sheet), "questions": count, "run": str(storage.folder)}, str(sheet), as_json=as_json)
 
 
-def _add_votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
+def _add_votes(votes: Path, runs: list[str], *, store: str | None, as_json: bool) -> None:
     from lmray.evaluate.review import count_votes
 
     if len(runs) != 1:
         raise ConfigError("--votes", f"{len(runs)} runs given", allowed="one: lmray evaluate --votes FILE RUN")
     run = runs[0]
-    storage = _find_run(run)
-    if (archive := _find_archive_with_sheet(run, storage, votes)) is not None:
+    storage = _find_run(run, store)
+    if (archive := _find_archive_with_sheet(run, storage, votes, store)) is not None:
         storage = archive
         run = str(archive.folder) if Path(run).expanduser().is_dir() else archive.folder.name
         print_stderr(f"note: these votes are of an earlier evaluation, and are added to its run, `{run}`")
@@ -175,7 +191,7 @@ def _add_votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
     emit({"run": run, "human_review": review}, format_yaml(review), as_json=as_json)
 
 
-def _find_archive_with_sheet(run: str, storage: RunStorage, votes: Path) -> RunStorage | None:
+def _find_archive_with_sheet(run: str, storage: RunStorage, votes: Path, store: str | None) -> RunStorage | None:
     """The latest archive `NAME.N` of the run that has the sheet of `votes`, unless the run itself has that sheet."""
     from lmray.evaluate.review import has_sheet
     from lmray.store.storage.store import open_store
@@ -185,7 +201,7 @@ def _find_archive_with_sheet(run: str, storage: RunStorage, votes: Path) -> RunS
     if Path(run).expanduser().is_dir():
         names = [path.name for path in storage.folder.parent.iterdir()]
     else:
-        names = open_store().folders("runs")
+        names = open_store(store).folders("runs")
 
     matches = (re.fullmatch(rf"{re.escape(storage.folder.name)}\.([0-9]+)", name) for name in names)
     for match in sorted(filter(None, matches), key=lambda match: int(match[1]), reverse=True):
@@ -196,15 +212,15 @@ def _find_archive_with_sheet(run: str, storage: RunStorage, votes: Path) -> RunS
     return None
 
 
-def _find_run(run: str) -> RunStorage:
+def _find_run(run: str, location: str | None) -> RunStorage:
     """Storage of a run, given as a folder or by name."""
     from lmray.store.runs.storage import FolderRunStorage, pull_named_run
     from lmray.store.storage.store import open_store
 
     folder = Path(run).expanduser()
-    if (storage := FolderRunStorage(folder) if folder.is_dir() else pull_named_run(run)) is not None:
+    if (storage := FolderRunStorage(folder) if folder.is_dir() else pull_named_run(run, location)) is not None:
         return storage
-    store = open_store()
+    store = open_store(location)
     names = store.folders("runs")
     problem = f"neither a folder nor a run in {store.location}/runs"
     raise ArtifactError(f"run `{run}`", problem, allowed=", ".join(names) or None, hint=did_you_mean(run, names))

@@ -1,4 +1,4 @@
-"""Builds an evaluation job from command-line arguments."""
+"""Builds an evaluation job from the arguments of `lmray evaluate` or `lmray.compare`."""
 
 from __future__ import annotations
 
@@ -63,6 +63,8 @@ class EvaluateCommand:
     trust_remote_code: bool = False
     stratify: bool = False
     """Whether `split` goes by label even if no target was trained with such a split."""
+    store: str | None = None
+    """The store that has the artifacts, and gets the run. Default: this machine's."""
 
 
 def make_job(args: EvaluateCommand) -> EvaluateJob:
@@ -77,11 +79,11 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
     servers = {target: _parse_server(target) for target in named if target.startswith(SERVER_PREFIX)}
     labels = _make_labels([str(servers[target]["model"]) if target in servers else target for target in named])
     targets = [target for target in named if target not in servers]
-    saved = {target: _read_target(target) for target in sorted(set(targets) - {BASE})}
+    saved = {target: _read_target(target, args.store) for target in sorted(set(targets) - {BASE})}
     model = _make_model_section(args, saved, with_base=BASE in targets)
     fields = servers | {target: _target_fields(target, saved.get(target)) for target in targets}
     if not args.model:
-        for target, source in _find_other_bases(saved, model["source"]).items():
+        for target, source in _find_other_bases(saved, model["source"], args.store).items():
             fields[target] = {**fields[target], "model": source}
     sources: list[dict[str, Any]] = [{"source": source} for source in args.data]
     if args.mapping:
@@ -99,6 +101,7 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
     tree = {
         "kind": "evaluate",
         "name": args.name or "-".join(["evaluate", *labels])[:64],
+        "storage": args.store,
         "model": model,
         **({"data": data} if sources else {}),
         "targets": [{"label": label, **fields[target]} for label, target in zip(labels, named, strict=True)],
@@ -131,12 +134,12 @@ def _parse_server(text: str) -> dict[str, object]:
     return own | {"server": server}
 
 
-def _find_other_bases(saved: dict[str, SavedModel], source: str) -> dict[str, str]:
+def _find_other_bases(saved: dict[str, SavedModel], source: str, store: str | None) -> dict[str, str]:
     """The base model of each adapter that does not run on the job's, which is `source`."""
     bases = {target: model.base for target, model in saved.items() if model.is_adapter and model.base.source}
     if all(base.source == source for base in bases.values()):
         return {}
-    digests = {target: _find_digest(target, base) for target, base in bases.items() if not _is_elsewhere(base)}
+    digests = {target: _find_digest(target, base, store) for target, base in bases.items() if not _is_elsewhere(base)}
     of_job = {digest for target, digest in digests.items() if bases[target].source == source}
     return {target: str(bases[target].source) for target, digest in digests.items() if digest not in of_job}
 
@@ -166,12 +169,12 @@ def _make_labels(targets: Sequence[str]) -> list[str]:
     return labels
 
 
-def _read_target(target: str) -> SavedModel:
+def _read_target(target: str, store: str | None) -> SavedModel:
     """A folder becomes absolute, as a worker's directory may differ."""
     folder = Path(target).expanduser()
     if is_saved_folder(folder):
-        return SavedModel.from_folder(folder.resolve())
-    artifacts = Artifacts(open_store())
+        return SavedModel.from_folder(folder.resolve(), storage=store)
+    artifacts = Artifacts(open_store(store))
     return SavedModel.from_artifact(artifacts, artifacts.find(target))
 
 
@@ -189,7 +192,7 @@ def _make_model_section(args: EvaluateCommand, saved: dict[str, SavedModel], *, 
     language_models = {target: model for target, model in saved.items() if model.is_language_model}
     is_mixed = bool(language_models) and any(model.pooling for model in saved.values())
     candidates = language_models if is_mixed else saved
-    section = {"source": args.model} if args.model else _infer_base_model(candidates, with_base=with_base)
+    section = {"source": args.model} if args.model else _infer_base_model(candidates, args.store, with_base=with_base)
     if is_mixed and with_base and not args.model:
         logger.warning(f"`base` is the base model of {', '.join(language_models)}, and not that of an embedder")
 
@@ -208,7 +211,7 @@ def _make_model_section(args: EvaluateCommand, saved: dict[str, SavedModel], *, 
     return section | {"trust_remote_code": args.trust_remote_code}
 
 
-def _infer_base_model(saved: dict[str, SavedModel], *, with_base: bool) -> dict[str, Any]:
+def _infer_base_model(saved: dict[str, SavedModel], store: str | None, *, with_base: bool) -> dict[str, Any]:
     """The `model:` section, whatever the order of the targets: the base of the adapters, or else of the full models."""
     adapters = {target: model for target, model in saved.items() if model.is_adapter}
     if saved and not adapters and not with_base:
@@ -226,7 +229,7 @@ def _infer_base_model(saved: dict[str, SavedModel], *, with_base: bool) -> dict[
     # An artifact knows more about its base than a folder does.
     names = sorted(bases, key=lambda target: (not bases[target].digest, target))
     is_one_source = len({base.source for base in bases.values()}) == 1
-    digests = {} if is_one_source else {target: _find_digest(target, bases[target]) for target in names}
+    digests = {} if is_one_source else {target: _find_digest(target, bases[target], store) for target in names}
     chosen = next(filter(digests.get, names), names[0])
 
     # Chat settings are not compared here: the job checks them for each target.
@@ -244,13 +247,13 @@ def _infer_base_model(saved: dict[str, SavedModel], *, with_base: bool) -> dict[
     return bases[chosen].to_model_section()
 
 
-def _find_digest(target: str, base: SavedBase) -> str | None:
+def _find_digest(target: str, base: SavedBase, store: str | None) -> str | None:
     """None, with a warning, if an adapter's folder names a path on the machine that trained it."""
     source = str(base.source)
     if _is_elsewhere(base):
         logger.warning(f"{target}: its base model {source} is not here, so it gets that of the other targets")
         return None
-    return base.digest or find_model(source, base.revision, weights=False).digest
+    return base.digest or find_model(source, base.revision, storage=store, weights=False).digest
 
 
 def _is_elsewhere(base: SavedBase) -> bool:

@@ -13,7 +13,7 @@ from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
 from lmray.serve import promotion_warnings
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
-from lmray.store.artifacts.overview import ScoreChange, compare_main_scores
+from lmray.store.artifacts.overview import ScoreChange, check_name, compare_main_scores
 from lmray.store.artifacts.stages import check_stage
 from lmray.store.artifacts.verdicts import Verdict, list_refusals
 from lmray.store.audit.owners import is_colleague
@@ -40,7 +40,7 @@ class ProposedPromotion:
 
 @dataclass(frozen=True)
 class PromotionResult:
-    """A promotion that was made, and what its caller must tell the user."""
+    """A promotion or a rollback that was made, and what its caller must tell the user."""
 
     version: Artifact
     scores: ScoreChange | None
@@ -110,3 +110,15 @@ def promote_version(
     else:
         warnings += promotion_warnings.list_call_warnings(registry, version, stage)
     return PromotionResult(version, proposed.scores, warnings)
+
+
+def roll_back_stage(registry: Artifacts, name: str, stage: str) -> PromotionResult:
+    """Points a stage at its previous version. No gate is asked, and no scores are read.
+
+    Raises:
+        ArtifactError: The name or the stage is unknown, or the stage has no previous version.
+    """
+    check_name(registry, name)
+    check_stage(stage)
+    version = registry.rollback(name, stage)
+    return PromotionResult(version, None, promotion_warnings.list_promotion_warnings(registry, version, stage))

@@ -14,6 +14,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout, suppress
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
@@ -23,7 +24,7 @@ import lmray
 from lmray.cli import main
 from lmray.cli.run import print_result_and_exit
 from lmray.context import Result
-from lmray.errors import ConfigError
+from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.input_files import format_job
 from tests.architecture import light_jobs
 
@@ -127,6 +128,21 @@ def run_commands(url: str) -> None:
     assert not Path(".lmray/store").exists(), "a refused command has left something"
 
 
+def call_functions(url: str) -> None:
+    calls = (
+        partial(lmray.list_versions, "router"),
+        partial(lmray.rollback, "router", "production"),
+        partial(lmray.compare, "router@production", "router", data=[{"ticket": "No wifi.", "team": "network"}]),
+    )
+    for call in calls:
+        try:
+            call(address=url)
+        except RemoteError as error:
+            assert "(401)" in str(error)
+        else:
+            raise AssertionError(f"{call} has not asked the cluster")
+
+
 def print_results() -> None:
     """The tables that `submit --wait` ends with, after a training and after an evaluation."""
     metrics = {"eval.accuracy": 0.75, "base.accuracy": 0.5}
@@ -149,7 +165,7 @@ def find_redirected_stdout() -> None:
 
 def import_public_names() -> None:
     members = dict(inspect.getmembers(lmray))  # as `help(lmray)` does
-    assert {"new_job", "check", "submit", "run", "open_model"} <= members.keys()
+    assert {"new_job", "check", "submit", "run", "open_model", "compare", "list_versions", "rollback"} <= members.keys()
     for name in set(lmray.__all__) - members.keys():
         try:
             getattr(lmray, name)
@@ -176,6 +192,7 @@ def walk(home: Path) -> None:
     print_results()
     with chdir(home), serve() as url:
         run_commands(url)
+        call_functions(url)
         find_redirected_stdout()
     print(json.dumps(format_demo_jobs()))
 

@@ -16,10 +16,13 @@ from tests.architecture.markup import join_blocks, to_line
 PUBLIC_NAMES = {
     "lmray": {
         "check": "",
+        "compare": "",
         "dataset": "",
+        "list_versions": "",
         "load": "",
         "new_job": "",
         "open_model": "",
+        "rollback": "",
         "run": "",
         "submit": "",
         "trainable": "",
@@ -30,6 +33,7 @@ PUBLIC_NAMES = {
         "SizeScheduler": "__init__",
         "StagedSearcher": "__init__",
         "SubmittedJob": "id status logs wait result stop",
+        "Version": "artifact stages metric score rows endpoints owner created",
     },
     "lmray.errors": {
         "LmrayError": "__init__",

@@ -10,7 +10,7 @@ from itertools import islice
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.artifacts.evaluations import Evaluations, Scores
 from lmray.store.artifacts.leases import list_served_versions
 from lmray.store.storage.store import Store
@@ -173,6 +173,15 @@ def find_main_scores(store: Store, versions: Sequence[Artifact]) -> dict[str, Ma
     except (ArtifactError, PermissionError) as error:
         logger.warning("scores of `%s` may be missing: %s", name, error)
     return scores
+
+
+def check_name(registry: Artifacts, name: str) -> None:
+    """Raises ArtifactError unless `name` is an artifact's name alone. It reads no version, since one may be damaged."""
+    ref = ArtifactRef.parse(name)
+    if ref.at is not None:
+        raise ArtifactError(f"artifact `{ref}`", "is not a name alone", hint=f"leave out `@{ref.at}`")
+    if not registry.store.list(f"artifacts/{name}/versions"):
+        registry.find(ref)  # its error lists the names
 
 
 def find_endpoints(store: Store) -> dict[str, list[str]] | None:
