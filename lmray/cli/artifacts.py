@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,7 +15,6 @@ from lmray.cli.output import (
     confirm_removal,
     emit,
     format_table,
-    format_yaml,
     print_stderr,
 )
 from lmray.cli.owners import confirm_promotion
@@ -75,28 +73,13 @@ def list_(
 
 @app.command()
 def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
-    """Show a version with its metrics and stage history."""
-    from lmray.api.versions import summarize_version
-    from lmray.store.artifacts.evaluations import Evaluations
-    from lmray.store.artifacts.overview import find_endpoints
-    from lmray.store.artifacts.verdicts import read_verdicts
+    """Show a version: its stages, what gates have said of it, its scores, its origin and its history."""
+    from lmray.cli.version_text import format_version, read_version_facts
 
     registry = _open_registry(store)
-    version = registry.find(artifact)
-    value = asdict(version)
-    if not version.origin:
-        del value["origin"]
-    value["decides"] = summarize_version(version, {})["decides"]
-    value["registered"] = registry.read_registration_time(version)
-    endpoints = find_endpoints(registry.store)
-    value["endpoints"] = None if endpoints is None else endpoints.get(version.ref, [])
-    value |= {"stages": registry.stages(version.name), "log": registry.stage_history(version.name)}
-    history = Evaluations(registry.store).history(version.name)
-    if evaluations := [asdict(evaluation) for evaluation in history if evaluation.version == version.ref]:
-        value["evaluations"] = evaluations
-    if verdicts := read_verdicts(registry.store, version):
-        value["verdicts"] = [asdict(verdict) | {"gates": list(verdict.gates)} for verdict in verdicts]
-    emit(value, format_yaml({**value, "parents": list(version.parents)}), as_json=as_json)
+    facts = read_version_facts(registry, registry.find(artifact))
+    text = "" if as_json else format_version(registry, facts)
+    emit(facts.to_json(), text, as_json=as_json)
 
 
 @app.command()

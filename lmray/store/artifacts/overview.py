@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import islice
@@ -97,6 +97,16 @@ class ScoreChange:
 def choose_main_score(scores: Scores) -> MainScore | None:
     """Returns the first of MAIN_METRICS that is finite in `scores`, or None if there is no such metric."""
     return next(iter(_list_main_scores([scores])), None)
+
+
+def list_validation_scores(metrics: Iterable[str]) -> list[str]:
+    """The names of the validation scores among `metrics`, in the order of MAIN_METRICS and then in their own order."""
+
+    def rank(name: str) -> int:
+        matches = (index for index, pattern in enumerate(MAIN_METRICS) if fnmatchcase(name, pattern))
+        return next(matches, len(MAIN_METRICS))
+
+    return sorted((name for name in metrics if name.startswith("eval.") and name != "eval.seconds"), key=rank)
 
 
 def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> ScoreChange | None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 
 import pytest
-import yaml
 
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.evaluations import Evaluation, Evaluations
+from lmray.store.artifacts.verdicts import Verdict, record_verdict
 from lmray.store.storage.store import open_store
 
 
@@ -54,9 +55,51 @@ def test_withdraw_unassigns_stage(cli, versions):
 
 def test_show_prints_lineage_and_history(cli, versions):
     cli("artifacts", "promote", versions[0].ref, "staging")
-    shown = yaml.safe_load(cli("artifacts", "show", "関数@staging").out)
+    shown = json.loads(cli("artifacts", "show", "関数@staging", "--json").out)
     assert shown["id"] == versions[0].id and shown["metrics"] == {"eval.loss": 0.25}
     assert [entry["action"] for entry in shown["log"]] == ["promote"]
+
+    text = cli("artifacts", "show", "関数@staging").out
+    assert text.splitlines()[0] == f"{versions[0].ref} is in staging"
+    assert ["promote", "staging", versions[0].ref] in [line.split()[2:5] for line in text.splitlines()]
+    assert str(int(versions[0].created)) not in text, "a time is shown as seconds since the epoch"
+
+
+def test_show_opens_with_what_speaks_against_a_version(cli, tmp_path):
+    registry = Artifacts(open_store())
+
+    def register(accuracy, digest):
+        folder = tmp_path / str(accuracy)
+        folder.mkdir()
+        (folder / "adapter_config.json").write_text(json.dumps({"r": accuracy}))
+        origin = {"score_digests": {"eval.accuracy": digest}}
+        return registry.register("faq", folder, base={}, metrics={"eval.accuracy": accuracy}, origin=origin)
+
+    production = register(0.5, "aaaaaa")
+    other_rows = register(0.9, "bbbbbb")
+    same_rows = register(0.6, "aaaaaa")
+    registry.promote(production.ref, "production")
+    record_verdict(registry.store, same_rows.ref, Verdict("nightly", "train", True))
+    record_verdict(registry.store, same_rows.ref, Verdict("release", "test", False, ("eval.accuracy 0.6 < 0.8",)))
+    for _ in range(12):
+        evaluation = Evaluation(same_rows.ref, "", {"eval.f1": 0.25}, "/runs/check", worse={"eval.f1": 0.75})
+        Evaluations(registry.store).add(evaluation)
+
+    text = cli("artifacts", "show", same_rows.ref).out
+    stages, refused, _, regressed, score = text.partition("\n\n")[0].splitlines()
+    assert "no stage" in stages and production.ref in stages
+    assert refused.startswith("refused") and "release" in refused and "0.6 < 0.8" in refused
+    assert "0.25" in regressed and "0.75" in regressed
+    assert "0.5" in score and "same rows" in score and "chance" in score
+    assert text.count("f1=0.25") == 10 and "of 12" in text
+    assert "not comparable" in cli("artifacts", "show", other_rows.ref).out.splitlines()[1]
+
+
+def test_show_reads_a_history_without_times(cli, versions):
+    open_store().put("artifacts/関数/stages.json", json.dumps({"production": versions[0].id}).encode())
+    cli("artifacts", "withdraw", "関数", "production")
+    text = cli("artifacts", "show", "関数").out
+    assert "not logged" in text and "withdraw" in text
 
 
 def test_verify(cli, versions):

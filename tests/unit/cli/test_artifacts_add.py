@@ -6,7 +6,6 @@ import json
 
 import pytest
 import torch
-import yaml
 from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM
 
@@ -33,7 +32,7 @@ def test_add_promotes_and_records_origin(cli, peft_folder, tiny_model):
     result = cli("artifacts", "add", peft_folder, "--name", "outside", "--stage", "production")
     ref = result.out.partition(",")[0]
     assert result.code == 0 and result.out == f"{ref}, an adapter of {tiny_model}, now outside@production\n"
-    shown = yaml.safe_load(cli("artifacts", "show", "outside@production").out)
+    shown = json.loads(cli("artifacts", "show", "outside@production", "--json").out)
     assert shown["origin"] == {"source": str(peft_folder)} and shown["base"]["source"] == str(tiny_model)
     again = json.loads(cli("artifacts", "add", peft_folder, "--name", "outside", "--json").out)
     assert (again["artifact"], again["stages"], again["notes"]) == (ref, "production", [])

@@ -19,6 +19,7 @@ from lmray.store.audit.log import AuditLog
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_rows
 from lmray.testing.tiny import tiny_adapter_folder
+from tests.unit.cli.test_evaluate import local_jobs  # noqa: F401  a fixture
 from tests.unit.cli.test_remote import URL, cluster  # noqa: F401  a fixture
 
 
@@ -100,7 +101,7 @@ def register_adapters(registry, model, tmp_path):
             registry.promote(version.ref, "production")
 
 
-def test_rows_in_memory_get_the_commands_scores(cli, tiny_model, tmp_path):
+def test_rows_in_memory_get_the_commands_scores(cli, local_jobs, tiny_model, tmp_path):  # noqa: F811
     store = tmp_path / "team"
     register_adapters(Artifacts(open_store(str(store))), tiny_model, tmp_path)
     frame = pd.DataFrame(tiny_rows()[:4]).rename(columns={"prompt": "in", "completion": "out"})
