@@ -111,14 +111,26 @@ def _find_folder(run: str, store: str | None) -> Path:
 
 
 def _format_comparison(comparison: RunComparison) -> str:
-    head = ("", *comparison.labels)
-    rows = [("status", *(run.status for run in comparison.runs)), *comparison.rows()]
-    text = format_table(head, rows)
-    if len(comparison.runs) > 1:
-        different = comparison.difference_rows()
-        table = format_table(("differences", *comparison.labels), different) if different else "same job"
-        text += f"\n\n* best\n\n{table}"
-        if comparison.incomparable:
-            text += f"\n\n{comparison.describe_incomparable()}"
-        text += "\n\n" + "\n".join(comparison.describe_row_changes())
-    return text
+    """The verdict first, then the scores, what differs between the jobs, and the other metrics."""
+    from lmray.train.reporting.compare import BEST_LEGEND
+
+    labels = comparison.labels
+    status = ("status", *(run.status for run in comparison.runs))
+    if len(labels) == 1:
+        return format_table(("", *labels), [status, *comparison.rows([*comparison.scores, *comparison.other_metrics])])
+
+    scores = [format_table(("", *labels), [status, *comparison.rows(comparison.scores)])]
+    if any(map(comparison.best, comparison.scores)):
+        scores.append(f"* {BEST_LEGEND}")
+    if incomparable := comparison.describe_incomparable():
+        scores.append(incomparable)
+
+    different = comparison.difference_rows()
+    blocks = [
+        "\n".join(comparison.describe_verdicts()),
+        "\n".join(comparison.describe_row_changes()),
+        "\n".join(scores),
+        format_table(("differences", *labels), different) if different else "same job",
+        format_table(("other metrics", *labels), comparison.rows(comparison.other_metrics)),
+    ]
+    return "\n\n".join(blocks)

@@ -36,6 +36,7 @@ def test_two_runs_are_compared(cli, runs, tmp_path):
     assert "train.steps" not in value["best"] and "model.parameters" not in value["best"]
     text = page.read_text(encoding="utf-8")
     assert value["report"] == str(page) and "速い" in text and "adapter.r" in text and "expected" in text
+    assert text.index("shared validation rows") < text.index("<table>")
     assert text.count("data:image/png;base64,") == 4 and 'src="http' not in text
 
 
@@ -45,7 +46,9 @@ def test_table_marks_best_and_lists_differences(cli, runs):
     assert result.code == 0 and lines["eval.loss"].count("*") == 1
     assert lines["eval.loss"].index("*") < lines["eval.loss"].rindex("nats"), "the first run is the better one"
     assert lines["adapter.r"].split() == ["adapter.r", "4", "2"]
-    assert "*" not in lines["train.steps"]
+    assert "*" not in lines["train.steps"] + lines["train.loss"] + lines["run.seconds"]
+    assert "slow" in result.out.splitlines()[0] and "shared validation rows" in result.out.splitlines()[0]
+    assert result.out.index("eval.json_match") < result.out.index("adapter.r") < result.out.index("train.loss")
 
 
 def test_single_run_report_is_rewritten(cli, runs):
