@@ -113,6 +113,10 @@ def rollback(
     Raises:
         ArtifactError: The name or the stage is unknown, or the stage has no previous version.
     """
+    if not isinstance(name, str):
+        found = f"got a value of type `{type(name).__name__}`"
+        raise ConfigError("lmray.rollback", found, allowed="an artifact's name, without a stage or a version")
+
     location = Location.choose(address=address, store=store, local=local)
     if location.address is None:
         from lmray.serve.promotion import roll_back_stage
@@ -231,7 +235,8 @@ def compare(
     if trust_remote_code:
         options.append("--trust-remote-code")
 
-    with reword_errors(_name_arguments):
+    sent = {place: tables[source] for place, source in zip(places, sources, strict=True) if source in tables}
+    with reword_errors(lambda message: _name_arguments(_name_rows(message, sent))):
         submitted = json.loads(location.run_command(["evaluate", "--submit-only", "--json", *options], names, files))
         return SubmittedJob(submitted["id"], connect(location.address), location).result()
 
@@ -241,7 +246,7 @@ def _name_target(target: object) -> str:
     if isinstance(target, os.PathLike):
         return make_absolute(os.fspath(target))
     if not isinstance(target, str):
-        hint = "pass each target as an argument of its own, and a result or a model as its `.artifact`"
+        hint = "pass rows as `data=rows`, a list of targets as `*targets`, and a result or a model as its `.artifact`"
         found = f"got a value of type `{type(target).__name__}`"
         raise ConfigError("lmray.compare", found, allowed="an artifact's name, `base` or a folder", hint=hint)
     return make_absolute(target) if target.startswith(".") else target
@@ -264,6 +269,8 @@ def _name_arguments(message: str) -> str:
 
     if OPTION.fullmatch(message):
         return message.removeprefix("--").replace("-", "_")
+    message = re.sub(r"^(command line|TARGET)\b", "lmray.compare", message)
+    message = re.sub(r"`(data\.bad_rows=skip|data\.over_long=drop)`", r'`"\1"` after the targets', message)
     return re.sub(rf"`{OPTION.pattern}(?: ([^`\n]+))?`", format_argument, message)
 
 

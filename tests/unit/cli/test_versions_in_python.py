@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,7 +13,7 @@ import pytest
 import lmray
 from lmray.api.location import Location
 from lmray.context import Result
-from lmray.errors import ArtifactError, ConfigError
+from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.models.loading.source import find_model
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.audit.log import AuditLog
@@ -88,7 +89,7 @@ def test_a_damaged_version_is_rolled_back_with_the_warnings(tmp_path, monkeypatc
 def test_the_errors_of_a_comparison_name_its_arguments(place):
     with pytest.raises(ConfigError, match=r"(^|: )data: none given[\s\S]*`data='FILE'`"):
         lmray.compare("base", model="a/b", **place.arguments)
-    with pytest.raises(ConfigError, match=r"\.artifact"):
+    with pytest.raises(ConfigError, match=r"data=rows.*\.artifact"):
         lmray.compare(Result("succeeded", "run"), data="rows.csv", **place.arguments)
 
 
@@ -116,6 +117,15 @@ def test_rows_in_memory_get_the_commands_scores(cli, local_jobs, tiny_model, tmp
     printed = cli("evaluate", "faq@production", "faq", *options, "--store", store, "--json")
     assert json.loads(printed.out)["details"]["deltas"] == result.details["deltas"]
     assert cli("evaluate", "--review", "missing", "--store", store).err.count(str(store)) == 1
+
+
+def test_a_long_row_is_named_with_a_hint_that_works(local_jobs, tiny_model):  # noqa: F811
+    frame = pd.DataFrame({"prompt": ["short", "beyond the context " * 2000], "completion": ["a", "b"]}, index=[10, 30])
+    with pytest.raises(DataError, match="row 30 of the DataFrame") as refused:
+        lmray.compare("base", model=tiny_model, data=frame, tasks="loss")
+
+    (word,) = re.findall(r'`"(.+?)"` after the targets', refused.value.hint)
+    assert lmray.compare("base", word, model=tiny_model, data=frame, tasks="loss").status == "succeeded"
 
 
 def test_a_cluster_queues_the_comparison_with_the_rows(cluster, tiny_model, tmp_path, monkeypatch):  # noqa: F811
