@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import islice
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.artifacts.evaluations import Evaluations, Scores
 from lmray.store.artifacts.leases import list_served_versions
 from lmray.store.storage.store import Store
@@ -99,6 +99,16 @@ def choose_main_score(scores: Scores) -> MainScore | None:
     return next(iter(_list_main_scores([scores])), None)
 
 
+def list_validation_scores(metrics: Iterable[str]) -> list[str]:
+    """The names of the validation scores among `metrics`, in the order of MAIN_METRICS and then in their own order."""
+
+    def rank(name: str) -> int:
+        matches = (index for index, pattern in enumerate(MAIN_METRICS) if fnmatchcase(name, pattern))
+        return next(matches, len(MAIN_METRICS))
+
+    return sorted((name for name in metrics if name.startswith("eval.") and name != "eval.seconds"), key=rank)
+
+
 def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> ScoreChange | None:
     """Chooses the scores to show when `new` replaces `old`. Returns None if neither version has a score.
 
@@ -173,6 +183,15 @@ def find_main_scores(store: Store, versions: Sequence[Artifact]) -> dict[str, Ma
     except (ArtifactError, PermissionError) as error:
         logger.warning("scores of `%s` may be missing: %s", name, error)
     return scores
+
+
+def check_name(registry: Artifacts, name: str) -> None:
+    """Raises ArtifactError unless `name` is an artifact's name alone. It reads no version, since one may be damaged."""
+    ref = ArtifactRef.parse(name)
+    if ref.at is not None:
+        raise ArtifactError(f"artifact `{ref}`", "is not a name alone", hint=f"leave out `@{ref.at}`")
+    if not registry.store.list(f"artifacts/{name}/versions"):
+        registry.find(ref)  # its error lists the names
 
 
 def find_endpoints(store: Store) -> dict[str, list[str]] | None:
