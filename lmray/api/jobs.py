@@ -224,12 +224,13 @@ def run(
     """
     require_full_install("lmray.run", instead="`lmray.submit(job).result()` runs it on a cluster")
     from lmray.api.runner.run import run as run_job
+    from lmray.launcher.run_warnings import add_warnings, collect_warnings
 
     job, tables = _read_job_with_tables(job)
     location = Location.here(job.storage)
-    with suspend_event_loop(), reword_errors(partial(_name_rows, tables=tables)):
+    with suspend_event_loop(), reword_errors(partial(_name_rows, tables=tables)), collect_warnings() as warnings:
         result = run_job(job, progress=progress, reload_job=reload_job, restart=restart, download=download)
-    return JobResult.from_result(result, location, SourceIndexes.from_job(job))
+    return JobResult.from_result(add_warnings(result, warnings), location, SourceIndexes.from_job(job))
 
 
 def submit(

@@ -7,7 +7,6 @@ import logging
 import os
 import shutil
 import sys
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -36,7 +35,7 @@ from lmray.evaluate.hosted.usage import describe_usage
 from lmray.store.storage.target import needs_local_option
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from lmray.context import Result
     from lmray.job import Job
@@ -52,8 +51,6 @@ JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Set by Ray in the entrypoint of a submission."""
 EXIT_CODES = {"succeeded": 0, "already-done": 0, "failed": 1, "stopped": 130}
 MAX_SUMMARY_WIDTH = 100
-MAX_KEPT_WARNINGS = 50
-"""How many of a run's warnings its result gets. A long run may warn at every step."""
 COLORS = {"good": "green", "warn": "yellow", "bad": "red"}
 """By the tone of a summary's line."""
 
@@ -264,57 +261,19 @@ def _exit_like_driver(exit_info: ExitInfo, tracker: JobTracker, *, as_json: bool
 
 def run_to_completion(job: Job, *, reload_job: Callable[[], Job] | None = None, restart: bool = False) -> Result:
     """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result. The result has the warnings of the run."""
-    from lmray.api.runner.run import run as launch
+    from lmray.api.runner.run import run as run_job
+    from lmray.launcher.run_warnings import add_warnings, collect_warnings
 
     try:
-        with _collect_warnings() as warnings:
-            result = launch(job, reload_job=reload_job, restart=restart, download=False)
+        with collect_warnings() as warnings:
+            result = run_job(job, reload_job=reload_job, restart=restart, download=False)
     except KeyboardInterrupt:
         return make_stopped_result(job)
     except RuntimeError as error:
         if isinstance(error.__context__, KeyboardInterrupt):  # Ray's startup failed while handling Ctrl-C
             return make_stopped_result(job)
         raise
-    return _add_warnings(result, warnings)
-
-
-@contextmanager
-def _collect_warnings() -> Iterator[list[str]]:
-    """Yields a list that gets the warnings which are logged within the block, each once."""
-    from lmray.launcher.failures import FAILURE_ATTRIBUTE
-    from lmray.launcher.tracker import observing_messages
-
-    warnings: list[str] = []
-
-    def collect(record: logging.LogRecord) -> bool:
-        if record.levelno == logging.WARNING and len(warnings) < MAX_KEPT_WARNINGS:
-            message = logging.Formatter().format(record)
-            if getattr(record, FAILURE_ATTRIBUTE, ""):  # its traceback stays in the log
-                message = message.partition("\n")[0]
-            if message not in warnings:
-                warnings.append(message)
-        return True
-
-    with observing_messages(collect):
-        yield warnings
-
-
-def _add_warnings(result: Result, logged: Sequence[str]) -> Result:
-    """Adds the `logged` warnings to the result's own, also in the job's record, from which a client reads them."""
-    from lmray.common.redaction import redact
-    from lmray.launcher.state import Returned
-    from lmray.launcher.tracker import get_reporter
-
-    own = result.details.get("warnings", [])
-    known = [*own, *result.details.get("plan_warnings", ())]
-    # A worker's warning may be logged with its rank or trial before it.
-    added = [redact(text) for text in logged if not any(warning in text for warning in known)]
-    if not added or not result.run:  # an endpoint has no run, and its warnings of past weeks are no result
-        return result
-
-    result = replace(result, details={**result.details, "warnings": [*own, *added]})
-    get_reporter()(Returned(result.to_json()))
-    return result
+    return add_warnings(result, warnings)
 
 
 def make_stopped_result(job: Job) -> Result:

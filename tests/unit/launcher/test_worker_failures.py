@@ -6,9 +6,9 @@ import pickle
 
 import pytest
 
-from lmray.cli.run import _collect_warnings
 from lmray.errors import RemoteError
 from lmray.launcher.failures import format_report, handle_raylet_message, keep_traceback, log_rank_failures
+from lmray.launcher.run_warnings import collect_warnings
 
 DEATH = "A worker health check failed.\nThe actor died unexpectedly before finishing this task.\n\tactor_id: 1234"
 
@@ -52,6 +52,6 @@ def test_an_error_about_another_process_is_no_death(capsys):
 
 
 def test_a_result_has_a_failed_attempt_without_its_traceback():
-    with _collect_warnings() as warnings:
+    with collect_warnings() as warnings:
         log_rank_failures({0: make_report("ValueError: a loose cable")})
     assert warnings == ["rank 0 failed: ValueError: a loose cable"]

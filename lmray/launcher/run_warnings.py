@@ -1,0 +1,49 @@
+"""Gives a run's result the warnings that were logged while it ran, so that its summary has them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+from lmray.common.redaction import redact
+from lmray.context import Result
+from lmray.launcher.failures import FAILURE_ATTRIBUTE
+from lmray.launcher.state import Returned
+from lmray.launcher.tracker import get_reporter, observing_messages
+
+MAX_KEPT_WARNINGS = 50
+"""How many of a run's warnings its result gets. A long run may warn at every step."""
+
+
+@contextmanager
+def collect_warnings() -> Iterator[list[str]]:
+    """Yields a list that gets the warnings which are logged within the block, each once."""
+    warnings: list[str] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        if record.levelno == logging.WARNING and len(warnings) < MAX_KEPT_WARNINGS:
+            message = logging.Formatter().format(record)
+            if getattr(record, FAILURE_ATTRIBUTE, ""):  # its traceback stays in the log
+                message = message.partition("\n")[0]
+            if message not in warnings:
+                warnings.append(message)
+        return True
+
+    with observing_messages(collect):
+        yield warnings
+
+
+def add_warnings(result: Result, logged: Sequence[str]) -> Result:
+    """Adds the `logged` warnings to the result's own, also in the job's record, from which a client reads them."""
+    own = result.details.get("warnings", [])
+    known = [*own, *result.details.get("plan_warnings", ())]
+    # A worker's warning may be logged with its rank or trial before it.
+    added = [redact(text) for text in logged if not any(warning in text for warning in known)]
+    if not added or not result.run:  # an endpoint has no run, and its warnings of past weeks are no result
+        return result
+
+    result = replace(result, details={**result.details, "warnings": [*own, *added]})
+    get_reporter()(Returned(result.to_json()))
+    return result
