@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from lmray.job import Job
     from lmray.launcher.command_line import CommandLine
     from lmray.launcher.summary import StoreAccess, Summary
-    from lmray.launcher.supervisor import ExitInfo
+    from lmray.launcher.supervisor import Call, ExitInfo
     from lmray.launcher.tracker import JobTracker
     from lmray.on_ray.jobs.queue import Submission
 
@@ -66,27 +66,26 @@ def run(
 
     An endpoint reloads its job file on SIGUSR1, without dropping a request; see also `lmray endpoints`."""
     current = _find_submission()
-    command = make_run_command(config, overrides or (), current, restart=restart)
-    arguments = (config, tuple(overrides or ()), restart, as_json, command)
+    overrides = overrides or []
+    command = make_run_command(config, overrides, current, restart=restart)
+    arguments = (config, tuple(overrides), restart, as_json, command)
     if current is None:
-        tree = _read_job_tree(*arguments[:2])
+        tree = _read_job_tree(config, overrides)
         note_local_work(tree.get("storage"))
         if can_ask() and not yes:
             confirm_restart(tree, restart=restart)
         run_supervised(run_job_file, arguments, tree, as_json=as_json)
         return
-    from lmray.on_ray.jobs.queue import publish_record, wait_in_queue
-    from lmray.on_ray.jobs.requeue import supervise_with_requeues
-    from lmray.on_ray.jobs.tracking import keep_job_files, raise_if_stopping, track_submission
+
+    from lmray.api.runner.launch import QueuedJob, launch
+    from lmray.on_ray.jobs.queue import publish_record
+    from lmray.on_ray.jobs.tracking import keep_job_files, track_submission
 
     with track_submission(current, restart=restart) as tracker:
         publish_record(current, tracker)
-        decoded = keep_job_files(tracker, *arguments[:2])
-        wait_in_queue(current, *arguments[:2], tracker, decoded)
-        raise_if_stopping(tracker)
-        supervise = partial(supervise_command, run_job_file, arguments, tracker, as_json=as_json, is_submitted=True)
-        exit_info = supervise_with_requeues(supervise, current, *arguments[:2], tracker)
-        raise_if_died(exit_info, tracker, current)
+        decoded = keep_job_files(tracker, config, overrides)
+        driver = make_driver(run_job_file, arguments, as_json=as_json, is_submitted=True)
+        exit_info = launch(driver, tracker, QueuedJob(current, config, overrides, decoded))
     _exit_like_driver(exit_info, tracker, as_json=as_json)
 
 
@@ -176,6 +175,7 @@ def run_supervised(
 ) -> None:
     """Calls `work`, which runs the job file `content` and prints its result; in a supervised driver if the job is
     local. If it runs several jobs, each keeps its own record."""
+    from lmray.api.runner.launch import launch
     from lmray.api.runner.select import can_run_in_driver
     from lmray.config.installation import require_full_install
     from lmray.launcher.tracker import JobTracker
@@ -186,29 +186,21 @@ def run_supervised(
         return
     with JobTracker() as tracker:
         tracker.log_messages()
-        exit_info = supervise_command(work, arguments, tracker if is_one_job else None, as_json=as_json)
-        raise_if_died(exit_info, tracker)
+        exit_info = launch(make_driver(work, arguments, as_json=as_json), tracker, is_one_job=is_one_job)
     _exit_like_driver(exit_info, tracker, as_json=as_json)
 
 
-def supervise_command(
-    work: Callable[..., None],
-    arguments: tuple[Any, ...],
-    tracker: JobTracker | None,
-    *,
-    as_json: bool,
-    is_submitted: bool = False,
-    has_queue: bool = False,
-) -> ExitInfo:
-    """Supervises a driver that calls `work`, and prints its result or its error itself."""
+def make_driver(
+    work: Callable[..., None], arguments: tuple[Any, ...], *, as_json: bool, is_submitted: bool = False
+) -> Call:
+    """A driver that calls `work`, and prints its result or its error itself."""
     from lmray.common.logs import is_routed
-    from lmray.launcher.supervisor import Call, supervise
+    from lmray.launcher.supervisor import Call
 
     has_handlers = is_routed() or bool(logging.getLogger().handlers)
-    call = Call(
+    return Call(
         _run_in_driver, (work, arguments, as_json), forwards_logs=has_handlers, is_signaled_directly=is_submitted
     )
-    return supervise(call, tracker, has_queue=has_queue)
 
 
 def _run_in_driver(work: Callable[..., None], arguments: tuple[Any, ...], as_json: bool) -> int:
@@ -232,15 +224,6 @@ def _run_in_driver(work: Callable[..., None], arguments: tuple[Any, ...], as_jso
             raise
         return end.code
     return 0
-
-
-def raise_if_died(exit_info: ExitInfo, tracker: JobTracker, current: Submission | None = None) -> None:
-    """Raises an error if the driver died unasked and without an outcome. Also raises the KeyboardInterrupt of a driver
-    that was stopped before it knew its job."""
-    if exit_info.died and not exit_info.num_signals and tracker.record.outcome is None:
-        raise exit_info.make_error() if current is None or exit_info.started else current.make_error(exit_info)
-    if exit_info.outcome is not None and exit_info.outcome.error is not None:
-        raise exit_info.outcome.error
 
 
 def _exit_like_driver(exit_info: ExitInfo, tracker: JobTracker, *, as_json: bool) -> NoReturn:

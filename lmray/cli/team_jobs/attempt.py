@@ -13,19 +13,18 @@ import signal
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
+from lmray.api.runner.launch import QueuedJob, launch
 from lmray.cli.output import configure_streams, exit_on_error
-from lmray.cli.run import EXIT_CODES, raise_if_died, run_job_file, supervise_command
+from lmray.cli.run import EXIT_CODES, make_driver, run_job_file
 from lmray.common.logs import get_logger
 from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import LmrayError
 from lmray.launcher.state import JobRecord
 from lmray.launcher.tracker import describe_job, report_error
-from lmray.on_ray.jobs.queue import get_current_submission, publish_record, wait_in_queue
-from lmray.on_ray.jobs.requeue import supervise_with_requeues
+from lmray.on_ray.jobs.queue import get_current_submission, publish_record
 from lmray.on_ray.preflight import find_cluster_machines
 from lmray.scheduling.queue import SHARED_VARIABLE
 from lmray.teams.dispatcher import Q
@@ -49,21 +48,15 @@ class Attempt(BaseAttempt[Q]):
         super().__init__(cls, arguments, retries=retries, cluster=cluster)
 
     def run_job(self, job: Mapping[str, Any], *, on_change: Callable[[JobRecord], object]) -> Mapping[str, Any]:
-        current = self.submission
         tracker = self.tracker
         with tempfile.TemporaryDirectory(prefix="lmray-job-") as folder, tracker.follow(on_change):
             # A file named `job.yaml` could be taken for the stored job of a run, and be upgraded as such.
             path = Path(folder) / "team-job.yaml"
             path.write_text(json.dumps(job, ensure_ascii=False), encoding="utf-8")  # as JSON, all text stays text
-            arguments = (str(path), (), False, True)
-            supervise = partial(supervise_command, run_job_file, arguments, tracker, as_json=True, is_submitted=True)
+            driver = make_driver(run_job_file, (str(path), (), False, True), as_json=True, is_submitted=True)
+            queued = None if self.submission is None else QueuedJob(self.submission, str(path))
             try:
-                if current is None:
-                    exit_info = supervise()
-                else:
-                    wait_in_queue(current, str(path), (), tracker)
-                    exit_info = supervise_with_requeues(supervise, current, str(path), (), tracker)
-                raise_if_died(exit_info, tracker, current)
+                launch(driver, tracker, queued)
             except LmrayError as error:
                 logger.error(f"error: {error}")
                 report_error(error, tracker)

@@ -236,8 +236,9 @@ def test_current_submission_is_read_from_the_environment(monkeypatch):
 
 SUPERVISOR = """
 import sys
-from lmray.cli.run import supervise_command
+from lmray.cli.run import make_driver
 from lmray.errors import RemoteError
+from lmray.launcher.supervisor import supervise
 from lmray.launcher.tracker import JobTracker
 from lmray.on_ray.jobs import queue
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
@@ -250,7 +251,7 @@ queue.QueueReader.read = lambda reader: queue.QueueState((), Cluster((NodeSpec(2
 current = queue.Submission("x", {{"lmray.retries": "2"}})
 tracker = JobTracker(current.id, retries=current.retries)
 queue.wait_in_queue(current, "job.yaml", (), tracker)
-info = supervise_command(exec, (sys.argv[1], {{}}), tracker, as_json=False, is_submitted=True)
+info = supervise(make_driver(exec, (sys.argv[1], {{}}), as_json=False, is_submitted=True), tracker)
 code = info.code if info.died else info.outcome.value
 print(code, info.died, info.num_signals, current.make_error(info) if info.died else "")
 """

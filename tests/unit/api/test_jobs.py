@@ -14,6 +14,7 @@ from lmray.api.jobs import _list_sources, read_job
 from lmray.api.location import Location
 from lmray.api.results import MAX_POINTS, draw_losses
 from lmray.cli import main
+from lmray.common.logs import get_logger
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, DataError
@@ -50,6 +51,15 @@ def test_run_takes_a_path_or_a_dict_also_in_a_running_loop(monkeypatch):
     assert list(map(dump, jobs)) == [dump(lmray.load(DEMO))] * 2
     with pytest.raises(ConfigError, match="new_job"):
         lmray.run(tiny_rows())
+
+
+def test_a_result_has_the_warnings_that_its_run_has_logged(monkeypatch):
+    def launch(job, **options):
+        get_logger("lmray.example").warning("the disk is nearly full")
+        return Result("succeeded", "runs/demo")
+
+    monkeypatch.setattr("lmray.api.runner.run.run", launch)
+    assert lmray.run(DEMO).details["warnings"] == ["the disk is nearly full"]
 
 
 def test_a_result_converts_like_a_plain_one():

@@ -14,10 +14,11 @@ from lmray.launcher.spawn import call_in_named_subprocess, call_in_subprocess
 COMMAND = """
 import logging
 from logging.handlers import BufferingHandler
-from lmray.cli.run import supervise_command
+from lmray.cli.run import make_driver
+from lmray.launcher.supervisor import supervise
 
 logging.getLogger("lmray").addHandler(handler := BufferingHandler(100))
-supervise_command(logging.getLogger("lmray.example").warning, ("disk %d%% full", 90), None, as_json=False)
+supervise(make_driver(logging.getLogger("lmray.example").warning, ("disk %d%% full", 90), as_json=False))
 print([(record.name, record.levelname, record.getMessage()) for record in handler.buffer])
 """
 WARN = logging.getLogger("lmray.example").warning

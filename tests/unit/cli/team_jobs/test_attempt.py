@@ -6,7 +6,7 @@ import pytest
 
 from lmray.cli.team_jobs import attempt as module
 from lmray.cli.team_jobs.attempt import Attempt
-from lmray.launcher.supervisor import Call, supervise
+from lmray.launcher.supervisor import Call
 from lmray.launcher.tracker import JobTracker
 
 pytestmark = pytest.mark.integration
@@ -18,7 +18,7 @@ def test_result_stop_and_death_of_the_driver(monkeypatch):
 
     def run(code: str):
         call = Call(exec, (IMPORTS + code, {}))
-        monkeypatch.setattr(module, "supervise_command", lambda work, given, tracker, **_: supervise(call, tracker))
+        monkeypatch.setattr(module, "make_driver", lambda *_, **__: call)
         attempt = object.__new__(Attempt)
         attempt.submission, attempt.tracker = None, JobTracker()
         return attempt.run_job({"name": "n"}, on_change=records.append)
