@@ -9,6 +9,7 @@ import shlex
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from lmray.api.location import Location, make_absolute
@@ -16,13 +17,14 @@ from lmray.common.logs import get_logger
 from lmray.common.units import human_bytes
 from lmray.config.installation import require_full_install
 from lmray.errors import ConfigError
+from lmray.new.hints import reword_errors
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.overview import check_name, find_endpoints, find_main_scores
 from lmray.store.storage.store import open_store
 
 if TYPE_CHECKING:
     from lmray.api.data import Rows
-    from lmray.api.jobs import StrPath
+    from lmray.api.jobs import StrPath, Tables
     from lmray.api.results import JobResult
 
 OPTION = re.compile(r"--(data|tasks|mapping|model|max-examples|max-new-tokens|engine|gpus|trust-remote-code)")
@@ -177,8 +179,7 @@ def compare(
         LmrayError: The error that stopped the evaluation.
     """
     # The job classes are slow to import, and the commands of the registry import this module.
-    from lmray.api.jobs import _list_sources, _name_rows, _to_paths, run
-    from lmray.new.hints import reword_errors
+    from lmray.api.jobs import _list_sources, _to_paths, run
 
     location = Location.choose(address=address, store=store, local=local)
     if location.address is None:
@@ -187,7 +188,7 @@ def compare(
 
     names = [_name_target(target) for target in targets]
     sources = [] if data is None else _list_sources(data)
-    tables = {source: ("data", data) for source in sources if not _to_paths(data)}
+    tables: Tables = {source: ("data", data) for source in sources if not _to_paths(data)}
     if not isinstance(tasks, str):
         tasks = ",".join(tasks)
     if isinstance(mapping, Mapping):
@@ -212,14 +213,9 @@ def compare(
             trust_remote_code=trust_remote_code,
             store=location.store if store else None,
         )
-        with reword_errors(lambda message: _name_arguments(_name_rows(message, tables))):
+        with reword_errors(partial(_reword, tables=tables)):
             return run(make_job(command))
 
-    from lmray.api.submitted import SubmittedJob
-    from lmray.on_ray.jobs.client import connect
-    from lmray.on_ray.jobs.data_upload import pack_sources
-
-    places, files = pack_sources(sources)
     values = {
         "tasks": tasks or None,
         "mapping": mapping,
@@ -231,13 +227,24 @@ def compare(
         "gpus": gpus,
     }
     options = [f"--{option}={value}" for option, value in values.items() if value is not None]
-    options += [f"--data={place}" for place in places]
     if trust_remote_code:
         options.append("--trust-remote-code")
+    return _compare_on_cluster(location, names, sources, options, tables)
 
+
+def _compare_on_cluster(
+    location: Location, targets: Sequence[str], sources: Sequence[str], options: Sequence[str], tables: Tables
+) -> JobResult:
+    """Has the head make and queue the job, since only the cluster can read its store, and waits for the job here."""
+    from lmray.api.submitted import SubmittedJob
+    from lmray.on_ray.jobs.client import connect
+    from lmray.on_ray.jobs.data_upload import pack_sources
+
+    places, files = pack_sources(sources)
+    command = ["evaluate", "--submit-only", "--json", *options, *(f"--data={place}" for place in places)]
     sent = {place: tables[source] for place, source in zip(places, sources, strict=True) if source in tables}
-    with reword_errors(lambda message: _name_arguments(_name_rows(message, sent))):
-        submitted = json.loads(location.run_command(["evaluate", "--submit-only", "--json", *options], names, files))
+    with reword_errors(partial(_reword, tables=sent)):
+        submitted = json.loads(location.run_command(command, targets, files))
         return SubmittedJob(submitted["id"], connect(location.address), location).result()
 
 
@@ -252,8 +259,9 @@ def _name_target(target: object) -> str:
     return make_absolute(target) if target.startswith(".") else target
 
 
-def _name_arguments(message: str) -> str:
-    """`message` with the arguments of `compare` in place of the options of `lmray evaluate`."""
+def _reword(message: str, tables: Tables) -> str:
+    """`message` with the arguments and the rows of `compare` in place of the options and the files of the command."""
+    from lmray.api.jobs import _name_rows
 
     def format_argument(match: re.Match[str]) -> str:
         argument = match[1].replace("-", "_")
@@ -269,6 +277,7 @@ def _name_arguments(message: str) -> str:
 
     if OPTION.fullmatch(message):
         return message.removeprefix("--").replace("-", "_")
+    message = _name_rows(message, tables)
     message = re.sub(r"^(command line|TARGET)\b", "lmray.compare", message)
     message = re.sub(r"`(data\.bad_rows=skip|data\.over_long=drop)`", r'`"\1"` after the targets', message)
     return re.sub(rf"`{OPTION.pattern}(?: ([^`\n]+))?`", format_argument, message)

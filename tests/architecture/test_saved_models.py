@@ -27,7 +27,9 @@ MAY_READ_RECORD = {
     "lmray/models/importing/add.py": "prepares the record",
     "lmray/federate/flower/outbound.py": "filters the record that a site sends",
     "lmray/launcher/removal/references.py": "searches the whole record for references",
+    "lmray/api/versions.py": "shows the record",
     "lmray/cli/artifacts.py": "shows the record",
+    "lmray/cli/version_text.py": "shows the record",
     "lmray/teams/console/store_routes.py": "shows the record",
 }
 
