@@ -89,6 +89,11 @@ class SourceIndexes:
                 train[source] = _FRAME_INDEXES.get(source)
         return cls(train, validation or train)  # without sources of its own, the validation set is a split
 
+    @classmethod
+    def from_scored(cls, sources: Sequence[str]) -> SourceIndexes:
+        """The indexes of an evaluation that scores all rows of `sources`."""
+        return cls(validation={source: _FRAME_INDEXES.get(source) for source in sources})
+
 
 def find_index(rows: Sequence[PlacedRow], indexes: Indexes) -> pandas.Index | None:
     """The label of each of `rows` in its DataFrame, or None for a row of another source. None if no row has a label."""

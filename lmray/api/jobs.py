@@ -99,10 +99,10 @@ def new_job(
 
     if has_splits(data):
         data, eval = _select_splits(cast("Mapping[str, Rows]", data), eval)
-    sources = _list_sources(cast(Rows, data))
-    held_out = [] if eval is None else _list_sources(eval)
-    tables: Tables = {source: ("eval", eval) for source in held_out if not _to_paths(eval)}
-    tables |= {source: ("data", data) for source in sources if not _to_paths(data)}
+    sources = list_sources(cast(Rows, data))
+    held_out = [] if eval is None else list_sources(eval)
+    tables: Tables = {source: ("eval", eval) for source in held_out if not to_paths(eval)}
+    tables |= {source: ("data", data) for source in sources if not to_paths(data)}
     if name is None and (digests := find_snapshots(sources[0])):
         name = f"data-{digests[0][:8]}"  # under one fixed name, unrelated models would become versions of each other
     model = None if model is None else os.fspath(model)
@@ -188,7 +188,7 @@ def check(
     from lmray.api.runner.checks import check_job
     from lmray.on_ray.connection.environment import joins_existing_cluster
 
-    with suspend_event_loop(), reword_errors(partial(_name_rows, tables=tables)):
+    with suspend_event_loop(), reword_errors(partial(name_rows, tables=tables)):
         report = check_job(job, cluster=joins_existing_cluster(), examples=examples, full=full)
     return Plan(tuple(report.lines), json.loads(json.dumps(report.value, default=str)))
 
@@ -228,7 +228,7 @@ def run(
 
     job, tables = _read_job_with_tables(job)
     location = Location.here(job.storage)
-    with suspend_event_loop(), reword_errors(partial(_name_rows, tables=tables)), collect_warnings() as warnings:
+    with suspend_event_loop(), reword_errors(partial(name_rows, tables=tables)), collect_warnings() as warnings:
         result = run_job(job, progress=progress, reload_job=reload_job, restart=restart, download=download)
     return JobResult.from_result(add_warnings(result, warnings), location, SourceIndexes.from_job(job))
 
@@ -371,10 +371,10 @@ def _select_splits(
 
 def _reword(message: str, tables: Tables) -> str:
     """`message` in the terms of `new_job`."""
-    return to_python(_name_rows(message, tables))
+    return to_python(name_rows(message, tables))
 
 
-def _name_rows(message: str, tables: Tables) -> str:
+def name_rows(message: str, tables: Tables) -> str:
     """`message` with the caller's rows in place of the lines of their snapshots."""
     for source, (argument, rows) in tables.items():
         first, *rest = message.replace(f"data source `{source}`", source).split(source)
@@ -387,15 +387,15 @@ def _name_rows(message: str, tables: Tables) -> str:
     return message
 
 
-def _to_paths(data: object) -> list[str]:
+def to_paths(data: object) -> list[str]:
     """The paths that `data` consists of; none if it is rows."""
     items = data if isinstance(data, list | tuple) else [data]
     paths = [os.fspath(item) for item in items if isinstance(item, str | os.PathLike)]
     return paths if len(paths) == len(items) else []
 
 
-def _list_sources(data: Rows | StrPath | Sequence[StrPath]) -> list[str]:
-    if paths := _to_paths(data):
+def list_sources(data: Rows | StrPath | Sequence[StrPath]) -> list[str]:
+    if paths := to_paths(data):
         if isinstance(data, list | tuple) and any(map(_is_prose, paths)):
             hint = 'to train on the texts themselves, pass `[{"text": text} for text in data]`'
             raise DataError("the data", "is a list of texts, and not all of them name files", hint=hint)

@@ -179,7 +179,7 @@ def compare(
         LmrayError: The error that stopped the evaluation.
     """
     # The job classes are slow to import, and the commands of the registry import this module.
-    from lmray.api.jobs import _list_sources, _to_paths, run
+    from lmray.api.jobs import list_sources, to_paths, run
 
     location = Location.choose(address=address, store=store, local=local)
     if location.address is None:
@@ -187,8 +187,8 @@ def compare(
         require_full_install("lmray.compare on this machine", instead=instead)
 
     names = [_name_target(target) for target in targets]
-    sources = [] if data is None else _list_sources(data)
-    tables: Tables = {source: ("data", data) for source in sources if not _to_paths(data)}
+    sources = [] if data is None else list_sources(data)
+    tables: Tables = {source: ("data", data) for source in sources if not to_paths(data)}
     if not isinstance(tasks, str):
         tasks = ",".join(tasks)
     if isinstance(mapping, Mapping):
@@ -236,6 +236,7 @@ def _compare_on_cluster(
     location: Location, targets: Sequence[str], sources: Sequence[str], options: Sequence[str], tables: Tables
 ) -> JobResult:
     """Has the head make and queue the job, since only the cluster can read its store, and waits for the job here."""
+    from lmray.api.data import SourceIndexes
     from lmray.api.submitted import SubmittedJob
     from lmray.on_ray.jobs.client import connect
     from lmray.on_ray.jobs.data_upload import pack_sources
@@ -245,7 +246,8 @@ def _compare_on_cluster(
     sent = {place: tables[source] for place, source in zip(places, sources, strict=True) if source in tables}
     with reword_errors(partial(_reword, tables=sent)):
         submitted = json.loads(location.run_command(command, targets, files))
-        return SubmittedJob(submitted["id"], connect(location.address), location).result()
+        indexes = SourceIndexes.from_scored(sources)
+        return SubmittedJob(submitted["id"], connect(location.address), location, indexes).result()
 
 
 def _name_target(target: object) -> str:
@@ -261,7 +263,7 @@ def _name_target(target: object) -> str:
 
 def _reword(message: str, tables: Tables) -> str:
     """`message` with the arguments and the rows of `compare` in place of the options and the files of the command."""
-    from lmray.api.jobs import _name_rows
+    from lmray.api.jobs import name_rows
 
     def format_argument(match: re.Match[str]) -> str:
         argument = match[1].replace("-", "_")
@@ -277,7 +279,7 @@ def _reword(message: str, tables: Tables) -> str:
 
     if OPTION.fullmatch(message):
         return message.removeprefix("--").replace("-", "_")
-    message = _name_rows(message, tables)
+    message = name_rows(message, tables)
     message = re.sub(r"^(command line|TARGET)\b", "lmray.compare", message)
     message = re.sub(r"`(data\.bad_rows=skip|data\.over_long=drop)`", r'`"\1"` after the targets', message)
     return re.sub(rf"`{OPTION.pattern}(?: ([^`\n]+))?`", format_argument, message)

@@ -18,7 +18,6 @@ from lmray.cli.output import (
     clean_stdout,
     emit,
     format_yaml,
-    has_terminal_output,
     print_stderr,
 )
 from lmray.common.redaction import redact_urls
@@ -154,7 +153,7 @@ def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:
 
     with clean_stdout(as_json):
         result = run_to_completion(make_job(EvaluateCommand(*arguments)))
-    if result.status == "succeeded" and (as_json or not has_terminal_output()):  # the summary names it
+    if result.status == "succeeded" and as_json:  # otherwise the summary names it
         print_stderr(f"comparison: {result.run}/{RunFolder.COMPARISON}")
     print_result_and_exit(result, as_json=as_json)
 

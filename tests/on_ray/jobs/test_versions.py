@@ -21,7 +21,7 @@ def test_versions_are_compared_and_rolled_back(head, tiny_model, tmp_path):
 
     result = lmray.compare("faq@production", "faq", data=frame, tasks="loss", **place)
     assert result.details["deltas"]["faq"]["eval.loss"]["num_examples"] == 3
-    assert sorted(result.read_errors()["prompt"]) == sorted(frame["prompt"])
+    assert result.read_errors()["prompt"].to_dict() == frame["prompt"].to_dict()
 
     registry.promote("faq", "production")
     old, new = lmray.list_versions("faq", **place)

@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 
 import lmray
-from lmray.api.jobs import _list_sources, read_job
+from lmray.api.jobs import list_sources, read_job
 from lmray.api.location import Location
 from lmray.api.results import MAX_POINTS, draw_losses
 from lmray.cli import main
@@ -106,7 +106,7 @@ def test_a_list_of_texts_is_not_taken_for_paths(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "my rows.csv").touch()
     sources = ["my rows.csv", "my *.csv", "/cluster/my rows.csv", "s3://bucket/my rows.csv"]
-    assert _list_sources(sources) == sources
+    assert list_sources(sources) == sources
 
 
 def test_a_users_text_stays_text():
