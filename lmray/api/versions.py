@@ -179,7 +179,7 @@ def compare(
         LmrayError: The error that stopped the evaluation.
     """
     # The job classes are slow to import, and the commands of the registry import this module.
-    from lmray.api.jobs import list_sources, to_paths, run
+    from lmray.api.jobs import list_sources, run, to_paths
 
     location = Location.choose(address=address, store=store, local=local)
     if location.address is None:
