@@ -281,12 +281,13 @@ def _fit_and_end(
             result = _save_and_end(trainer, recovery, options, AttemptTimes(started, time.time(), prepare_s))
         else:
             result = _make_stopped_result(ctx, started)
+        return result
     except EvaluationStoppedError:
         result = _make_stopped_result(ctx, started)
+        return result
     finally:
         for callback in trainer.callbacks:
             callback.on_run_end(result)
-    return result
 
 
 def _save_and_end(trainer: Trainer, recovery: Recovery | None, options: _TrainerOptions, times: AttemptTimes) -> Result:
@@ -341,12 +342,13 @@ def _end_again(
     result = None  # what the trackers get after an error
     try:
         result = end_run(run, times, on_shards=on_shards, hand_over=options.hand_over)
+        return result
     except EvaluationStoppedError:
         result = _make_stopped_result(ctx, started)
+        return result
     finally:
         if tracking is not None:
             tracking.on_run_end(result)
-    return result
 
 
 def _hand_over(
