@@ -45,7 +45,7 @@ RELATED = {
     ("lmray/serve/", "lmray/on_ray/serve", "lmray/inference/engines/"): SERVING,
     ("lmray/models/loading/", "lmray/models/exporting/"): ("contracts/test_saved.py",),
     ("lmray/inference/engines/",): ("contracts/test_speculation.py", "unit/test_paced_vllm.py"),
-    ("lmray/inference/output/",): ("contracts/test_templates.py", "unit/inference/protocol/*", "unit/serve/*"),
+    ("lmray/inference/output/",): ("contracts/test_templates.py", "unit/serve/*"),
     ("lmray/inference/protocol/",): ("unit/serve/*", "e2e/test_client_libraries.py"),
     (
         "lmray/serve/",

@@ -21,5 +21,5 @@ def test_help_has_an_example_and_then_every_command_on_one_line(cli, monkeypatch
 
 def test_a_group_cuts_off_no_description(cli):
     text = " ".join(cli("artifacts", "--help").out.split())
-    assert "oldest first, with its owner, main score and endpoints." in text
+    assert "oldest first, with their owners, main scores and endpoints." in text
     assert "..." not in text.partition("Commands:")[2]
