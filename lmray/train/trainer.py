@@ -597,6 +597,7 @@ class Trainer:
 
     def release_model(self) -> None:
         """Drops the trainer's references to model and optimizer, so that their memory can be freed."""
+        self.policy.parallel.close()
         del self.policy, self._collator, self._source, self._task_validator
 
 

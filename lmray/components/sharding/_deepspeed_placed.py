@@ -87,6 +87,9 @@ class DeepspeedModel(DistributedCollectives):
     def zero_grad(self) -> None:
         raise AssertionError("DeepSpeed steps are never aborted")
 
+    def close(self) -> None:
+        self.engine.destroy()  # its hooks and DeepSpeed's globals would keep the engine, the model and the optimizer
+
     def reshard(self) -> None:
         self.engine.empty_partition_cache()  # an evaluation prefetched weights for a backward pass that never came
 

@@ -57,6 +57,9 @@ class BaseParallelModel:
     def zero_grad(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)
 
+    def close(self) -> None:
+        return
+
     def reshard(self) -> None:
         return
 

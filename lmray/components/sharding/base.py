@@ -91,6 +91,10 @@ class ParallelModel(Protocol):
         """Clears the gradients and any other state of an aborted step."""
         ...
 
+    def close(self) -> None:
+        """Ends the training, so that dropping the references to this object and its model frees their memory."""
+        ...
+
     def reshard(self) -> None:
         """Frees all-gathered weights, which an aborted step or an evaluation may have left in place of the shards. Call
         it before reading or writing the model's parameters."""

@@ -47,6 +47,7 @@ def evaluate_on_shards(run: TrainedRun) -> None:
         if not is_adapter:
             _load_model(run, parallel, run.prepared.model.folder)
         _evaluate(run, parallel, shard, "base", None)
+    parallel.close()
 
 
 def _evaluate(
