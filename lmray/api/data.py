@@ -103,6 +103,11 @@ def find_index(rows: Sequence[PlacedRow], indexes: Indexes) -> pandas.Index | No
     if all(index is None for index in found.values()):
         return None
 
+    # With a label that occurs twice, `frame.loc` would also select other rows. It refuses these labels instead.
+    for file, index in found.items():
+        if index is not None and not index.is_unique:
+            found[file] = pandas.Index([f"iloc[{position}]" for position in range(len(index))])
+
     positions = [(row.row or 1) - 1 for row in rows]  # every row of a snapshot has a number
     first, *others = found.values()
     if first is not None and not others:

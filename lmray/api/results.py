@@ -7,6 +7,7 @@ import math
 import re
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from html import escape
 from pathlib import Path
@@ -212,7 +213,11 @@ class JobResult(Result):
             return read_events(Path(scratch, name))
 
     def _summarize(self) -> Summary:
-        return summarize(self, PythonAccess(self.location))
+        result: Result = self
+        with suppress(LmrayError, OSError):  # a store that cannot be read must not hide the summary
+            if (name := self._find_run()) != Path(self.run).name:  # the next version has taken the run's name
+                result = Result(*_list_values(self)).with_run_folder(Path(self.run).with_name(name))
+        return summarize(result, PythonAccess(self.location))
 
     def _repr_html_(self) -> str:
         return self._summarize().render_html() + self._render_curve()

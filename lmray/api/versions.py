@@ -68,6 +68,9 @@ def list_versions(
     Raises:
         ArtifactError: No artifact has this name.
     """
+    if name is not None:
+        _check_text("lmray.list_versions", name, "an artifact's name, without a stage or a version")
+
     location = Location.choose(address=address, store=store, local=local)
     if location.address is None:
         entries = summarize_versions(Artifacts(open_store(location.store)), name)
@@ -115,9 +118,8 @@ def rollback(
     Raises:
         ArtifactError: The name or the stage is unknown, or the stage has no previous version.
     """
-    if not isinstance(name, str):
-        found = f"got a value of type `{type(name).__name__}`"
-        raise ConfigError("lmray.rollback", found, allowed="an artifact's name, without a stage or a version")
+    _check_text("lmray.rollback", name, "an artifact's name, without a stage or a version")
+    _check_text("lmray.rollback", stage, "the stage `candidate`, `staging` or `production`")
 
     location = Location.choose(address=address, store=store, local=local)
     if location.address is None:
@@ -190,7 +192,7 @@ def compare(
     sources = [] if data is None else list_sources(data)
     tables: Tables = {source: ("data", data) for source in sources if not to_paths(data)}
     if not isinstance(tasks, str):
-        tasks = ",".join(tasks)
+        tasks = ",".join(tasks or ())
     if isinstance(mapping, Mapping):
         mapping = json.dumps(dict(mapping), ensure_ascii=False)
     if model is not None:
@@ -248,6 +250,11 @@ def _compare_on_cluster(
         submitted = json.loads(location.run_command(command, targets, files))
         indexes = SourceIndexes.from_scored(sources)
         return SubmittedJob(submitted["id"], connect(location.address), location, indexes).result()
+
+
+def _check_text(function: str, value: object, allowed: str) -> None:
+    if not isinstance(value, str):
+        raise ConfigError(function, f"got a value of type `{type(value).__name__}`", allowed=allowed)
 
 
 def _name_target(target: object) -> str:

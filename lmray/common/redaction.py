@@ -7,6 +7,7 @@ stay as they are even if they look like a token. Neither is for users' rows and 
 from __future__ import annotations
 
 import html
+import json
 import os
 import re
 from collections.abc import Iterable, Mapping
@@ -92,11 +93,18 @@ def redact_settings(value: Any) -> Any:
     if isinstance(value, list):
         items = [redact_settings(item) for item in value]
         for index, option in enumerate(value[:-1]):
-            if str(option).startswith("--") and _is_secret_name(option):
+            is_named = str(option).startswith("--") and _is_secret_name(option)
+            if is_named or option == "-hft":  # that is llama.cpp's short form of `--hf-token`
                 items[index + 1] = REDACTED
         return items
     if not isinstance(value, str):
         return value
+
+    if value.startswith("{"):  # an engine's option may hold settings as JSON
+        with suppress(ValueError):
+            settings = json.loads(value)
+            redacted = redact_settings(settings)
+            return value if redacted == settings else json.dumps(redacted, ensure_ascii=False)
 
     name, equals, _ = value.partition("=")
     return f"{redact(name)}={REDACTED}" if equals and _is_secret_name(name) else redact(value)

@@ -113,6 +113,23 @@ def make_frame(index, text: str = "text") -> pd.DataFrame:
     return pd.DataFrame({"text": [f"{text} {number}" for number in range(3)], "label": "a"}, index=index)
 
 
+def test_an_index_with_a_repeated_label_selects_no_other_rows(run_on):
+    frame = make_frame([0, 1, 0])
+    errors = run_on(frame).read_errors()
+    assert list(frame.iloc[errors.row - 1]["text"]) == ["text 2", "text 0"]
+    with pytest.raises(KeyError):
+        frame.loc[errors.index]
+
+
+def test_the_summary_of_an_archived_run_names_the_archive():
+    runs = open_store().root / "runs"
+    for name, key in (("router.1", "first"), ("router", "second")):
+        (runs / name).mkdir(parents=True)
+        (runs / name / "result.json").write_text(f'{{"details": {{"run_key": "{key}"}}}}', encoding="utf-8")
+    result = lmray.JobResult("succeeded", str(runs / "router"), details={"run_key": "first"})
+    assert f"{runs}/router.1/report.html" in repr(result)
+
+
 def test_errors_and_suspects_have_the_index_that_their_frame_had_at_the_run(run_on):
     levels = pd.MultiIndex.from_tuples([("a", 1), ("a", 2), ("b", 1)], names=["site", "number"])
     indexes = [pd.Index([70, 2, 31]), pd.Index(["x", "y", "z"]), levels, pd.date_range("2026-01-01", periods=3)]

@@ -37,6 +37,7 @@ def test_no_secret_is_displayed(monkeypatch):
 
     public = {"api_key_file": "/key", "eos_token": "</s>", "max_tokens": 5, "args": ["--seed", "1"]}
     secret = {"api_key": "hunter2", "headers": {"Authorization": "hunter2"}}
-    secret["args"] = ["--api-key", "hunter2", "--hf-token=hunter2"]
+    secret["args"] = ["--api-key", "hunter2", "--hf-token=hunter2", "-hft", "hunter2"]
+    secret["args"] += ["--model-loader-extra-config", '{"s3_secret_access_key": "hunter2"}']
     assert redact_settings(public) == public
     assert "hunter2" not in str(redact_settings(secret))
