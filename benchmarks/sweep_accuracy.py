@@ -31,6 +31,7 @@ from lmray.config import dump
 from lmray.evaluate.metric_table import comparison_rows
 from lmray.job import EvaluateJob, SweepJob
 from lmray.programs import run_on_one_rank
+from lmray.result_details import EvaluationDetails
 from lmray.store.metrics.events import read_events
 from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_json
@@ -187,7 +188,7 @@ def compare_winners(full: SweepJob, early: SweepJob, work: Path) -> None:
     )
     details = run_on_one_rank(job).details
     print(f"\nOn {len((work / 'test.jsonl').read_bytes().splitlines())} test rows:")
-    print(format_table(*comparison_rows(details)))
+    print(format_table(*comparison_rows(EvaluationDetails.from_json(details))))
 
 
 def parse_arguments() -> argparse.Namespace:

@@ -23,6 +23,7 @@ from lmray.context import Result
 from lmray.data.question import format_choice
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.models.saved import SavedBase, SavedModel, is_saved_folder
+from lmray.result_details import ModelDetails
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, check_stage, describe_newest
 from lmray.store.audit.owners import is_colleague
 from lmray.store.storage.store import open_store
@@ -333,7 +334,7 @@ def _is_only_on_cluster(source: str) -> bool:
 def _name_model(result: Result, *, is_here: bool) -> str | Path:
     if result.artifact:
         return result.artifact
-    if is_here and (folder := result.details.get("adapter") or result.details.get("model")):
+    if is_here and (folder := ModelDetails.from_json(result.details).folder):
         return Path(folder)
 
     if result.status == "stopped":

@@ -22,10 +22,11 @@ from lmray.config.reader import parse_value
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.evaluate.baseline_report import NextRun
-from lmray.evaluate.error_table import ERROR_SHEETS, name_table_file, parse_error_table
+from lmray.evaluate.error_table import name_table_file, parse_error_table
 from lmray.evaluate.row_places import PlacedRow
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE, parse_suspect_labels, tabulate_suspects
 from lmray.launcher.summary import Line, StoreAccess, Summary, summarize
+from lmray.result_details import Details, EvaluationDetails, ModelDetails, SweepDetails, parse_details
 from lmray.store.metrics.events import read_events
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.event_segments import read_event_log
@@ -134,12 +135,13 @@ class JobResult(Result):
             ConfigError: The evaluation has no such target, or pandas is not installed.
         """
         _require_pandas("read_errors")
-        sheets = self.details.get(ERROR_SHEETS, {})
+        details = EvaluationDetails.from_json(self.details)
+        sheets = details.error_sheets
         if not sheets:
             allowed = "finished trainings and evaluations with stored row scores, so no embedders or rerankers"
             hint = f"`lmray evaluate {self.artifact or 'ARTIFACT'} --data FILE --tasks loss` lists its worst rows"
             raise ArtifactError(f"run `{Path(self.run).name}`", "has no table of errors", allowed=allowed, hint=hint)
-        label = target or list(self.details.get("targets", sheets))[-1]
+        label = target or list(details.targets or sheets)[-1]
         if label not in sheets:
             raise ConfigError("target", f"the run has no table of errors for `{label}`", allowed=", ".join(sheets))
 
@@ -159,7 +161,7 @@ class JobResult(Result):
             ConfigError: pandas is not installed.
         """
         _require_pandas("read_suspects")
-        if "suspects" not in self.details.get("baselines", {}):
+        if "suspects" not in Details.from_json(self.details).baselines:
             allowed = "finished trainings on labels that were compared with the linear classifier"
             raise ArtifactError(f"run `{Path(self.run).name}`", "has no suspect labels", allowed=allowed)
 
@@ -173,13 +175,14 @@ class JobResult(Result):
     def _find_run(self) -> str:
         """The name of this result's run, which a later version may have archived. A cluster is not asked for that."""
         name = Path(self.run).name
-        if self.location.address is not None or self.status == "stopped" or "run_key" not in self.details:
+        run_key = ModelDetails.from_json(self.details).run_key
+        if self.location.address is not None or self.status == "stopped" or not run_key:
             return name
 
         store = open_store(self.location.store)
         archives = [other for other in store.folders("runs") if other.rpartition(".")[0] == name]
         for run in (name, *archives):
-            if self.details["run_key"].encode() in (store.get(f"runs/{run}/{RunFolder.RESULT}") or b""):
+            if run_key.encode() in (store.get(f"runs/{run}/{RunFolder.RESULT}") or b""):
                 return run
         return name
 
@@ -199,7 +202,8 @@ class JobResult(Result):
             return []
 
         run = self._find_run()
-        trial = Path("trials", self.details["best"]) if "best" in self.details else Path()
+        best = SweepDetails.from_json(self.details).best
+        trial = Path("trials", best) if best else Path()
         with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
             if self.location.address is None:
                 log = read_event_log(open_store(self.location.store), Path("runs", run, trial).as_posix())
@@ -226,8 +230,12 @@ class JobResult(Result):
         return "\n".join(self._summarize().format_text(SUMMARY_WIDTH))
 
     def _render_curve(self) -> str:
-        has_trained = self.artifact or self.status == "stopped" or self.details.keys() & {"run_key", "best"}
-        if not has_trained or "steps" in self.details:  # each step of a pipeline has its own run
+        match parse_details(self.details):
+            case ModelDetails(run_key=trained) | SweepDetails(best=trained):
+                has_trained = bool(trained or self.artifact) or self.status == "stopped"
+            case _:  # also a pipeline, each of whose steps has its own run
+                has_trained = False
+        if not has_trained:
             return ""
         try:
             return draw_losses(self.history)
@@ -258,11 +266,11 @@ class PythonAccess:
                 line = replace(line, code=f"!{line.code}")
             lines.append(line)
 
-        sheets = result.details.get(ERROR_SHEETS, {})
-        for target in sheets:
-            argument = repr(target) if "targets" in result.details else ""
+        details = parse_details(result.details)
+        for target in details.error_sheets:
+            argument = repr(target) if isinstance(details, EvaluationDetails) else ""
             lines.append(Line("errors", code=f"result.read_errors({argument})"))
-        if result.details.get("baselines", {}).get("suspects", {}).get("num_contradicted"):
+        if details.baselines.get("suspects", {}).get("num_contradicted"):
             lines.append(Line("suspects", code="result.read_suspects()"))
         return lines
 

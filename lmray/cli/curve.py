@@ -18,6 +18,7 @@ from lmray.cli.output import (
 )
 from lmray.cli.owners import confirm_archiving
 from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, run_to_completion
+from lmray.result_details import SweepDetails
 from lmray.store.run_folder import RunFolder
 
 MetricOption = Annotated[
@@ -56,7 +57,7 @@ def curve(
         if restart and can_ask() and not yes:
             confirm_archiving([sweep.name], sweep.storage, restart=True)
         result = run_to_completion(sweep, restart=restart)
-    if (found := result.details.get("curve")) is None:
+    if (found := SweepDetails.from_json(result.details).curve) is None:
         if as_json:  # else the summary says so
             print_stderr("the same command resumes")
         print_result_and_exit(result, as_json=as_json)

@@ -32,6 +32,15 @@ from lmray.cli.owners import confirm_restart
 from lmray.cli.retraining import explain_new_labels, make_run_command, suggest_choices
 from lmray.cli.targets import note_local_work
 from lmray.evaluate.hosted.usage import describe_usage
+from lmray.result_details import (
+    BatchDetails,
+    Details,
+    EvaluationDetails,
+    PipelineDetails,
+    SweepDetails,
+    TrainingDetails,
+    parse_details,
+)
 from lmray.store.storage.target import needs_local_option
 
 if TYPE_CHECKING:
@@ -101,7 +110,7 @@ def run_job_file(
         with suggest_choices(job, command):
             result = run_to_completion(job, reload_job=read_job, restart=restart)
 
-        failures = result.details.get("failed")  # a pipeline returns the errors of its steps
+        failures = Details.from_json(result.details).failed  # a pipeline returns the errors of its steps
         if failures and (error := explain_new_labels(job, command, "\n".join(failures))):
             print_stderr(f"error: {error}")
         if getattr(job, "superlink", None) is not None and result.status == "already-done":
@@ -327,29 +336,43 @@ def format_result(result: Result) -> list[str]:
     lines = [f"{result.status} in {human_seconds(result.seconds)}"]
     lines += [f"run       {result.run}"] if result.run else []
     lines += [f"artifact  {result.artifact}"] if result.artifact else []
-    lines += [f"output    {result.details['answers']}"] if "answers" in result.details else []
-    lines += [f"data      {result.details['data']}"] if "data" in result.details else []
-    lines += [f"stopped   {result.details['early_stop']}"] if "early_stop" in result.details else []
-    lines += [f"dropped   {count} {reason}" for reason, count in result.details.get("dropped", {}).items()]
-    lines += [f"server    {line}" for line in describe_usage(result.details.get("servers", {}))]
-    lines += [f"regressed {text}" for text in result.details.get("worse", ())]
-    lines += [f"failed    {text}" for text in result.details.get("failed", ())]
-    for group in result.details.get("failures", ()):  # of a sweep
-        lines.append(f"{group['cause']:<9} {len(group['trials'])} trial(s): {group['reason']}")
-    for region in result.details.get("unknown", ()):
-        lines.append(f"unknown   {region['key']} {region['relation']} {region['value']}: every such trial failed")
-    if "steps" in result.details:
-        return [*lines, _format_steps(result.details["steps"])]
-    deltas = result.details.get("deltas", {})
-    if deltas and "targets" in result.details:
+    details = parse_details(result.details)
+    lines += _format_details(details)
+    if isinstance(details, PipelineDetails):
+        return [*lines, _format_steps(details.steps)]
+    deltas = details.deltas
+    if deltas and isinstance(details, EvaluationDetails):
         from lmray.evaluate.metric_table import comparison_rows
 
-        return [*lines, format_table(*comparison_rows(result.details))]
+        return [*lines, format_table(*comparison_rows(details))]
     width = max(map(len, result.metrics), default=0)
     changes = {name: _format_delta(delta) for name, delta in deltas.get("tuned", {}).items()}
     values = {name: _format_number(value) + changes.get(name, "") for name, value in result.metrics.items()}
     lines += [f"{name:<{width}}  {value}" for name, value in values.items()]
     return [*lines, *_format_base_vs_tuned(result.metrics, deltas.get("tuned", {}))]
+
+
+def _format_details(details: Details) -> list[str]:
+    lines = []
+    if isinstance(details, TrainingDetails) and details.early_stop:
+        lines.append(f"stopped   {details.early_stop}")
+    if isinstance(details, BatchDetails):
+        if details.answers:
+            lines.append(f"output    {details.answers}")
+        if details.data:
+            lines.append(f"data      {details.data}")
+        lines += [f"dropped   {count} {reason}" for reason, count in details.dropped.items()]
+    lines += [f"server    {line}" for line in describe_usage(details.servers)]
+
+    if isinstance(details, EvaluationDetails):
+        lines += [f"regressed {text}" for text in details.worse]
+    lines += [f"failed    {text}" for text in details.failed]
+    if isinstance(details, SweepDetails):
+        for group in details.failures:
+            lines.append(f"{group['cause']:<9} {len(group['trials'])} trial(s): {group['reason']}")
+        for region in details.unknown:
+            lines.append(f"unknown   {region['key']} {region['relation']} {region['value']}: every such trial failed")
+    return lines
 
 
 def _format_base_vs_tuned(metrics: Mapping[str, float], deltas: Mapping[str, Any]) -> list[str]:
@@ -362,7 +385,8 @@ def _format_base_vs_tuned(metrics: Mapping[str, float], deltas: Mapping[str, Any
     names += [f"{name}_chance" for name in names if f"{name}_chance" in metrics]
     base = {name: metrics[name.replace("eval.", "base.", 1)] for name in names}
     targets = {"base": base, "tuned": {name: metrics[name] for name in names}}
-    return ["", format_table(*comparison_rows({"targets": targets, "reference": "base", "deltas": {"tuned": deltas}}))]
+    comparison = EvaluationDetails(targets=targets, reference="base", deltas={"tuned": deltas})
+    return ["", format_table(*comparison_rows(comparison))]
 
 
 def _format_steps(steps: Mapping[str, Any]) -> str:

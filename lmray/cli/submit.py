@@ -16,6 +16,7 @@ from lmray.cli.retraining import make_submit_command
 from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, print_summary
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.command_line import RAISES_VARIABLE, submit_as
+from lmray.result_details import Details
 from lmray.store.storage.target import Need, find_target, format_local_option, get_named_cluster
 
 if TYPE_CHECKING:
@@ -121,8 +122,8 @@ def follow_and_exit(run: Run, access: StoreAccess | None, *, as_json: bool) -> N
             raise
         if printed.run:  # it has failed by a gate or a regression, and has scores
             print_summary(printed, access, to_stderr=True)
-        elif printed.details.get("error", "") not in str(error):  # the log has shown an earlier attempt's error
-            raise
+        elif Details.from_json(printed.details).error not in str(error):
+            raise  # the log has shown an earlier attempt's error
         _exit_without_repeating(run, error, as_json=as_json)
     print_result_and_exit(result, as_json=as_json, access=access, is_followed=True)
 

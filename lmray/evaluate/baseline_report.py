@@ -9,11 +9,12 @@ import math
 import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, NotRequired, TypedDict
+from typing import TYPE_CHECKING, NotRequired, TypedDict, cast
 
 from lmray.evaluate.headline import label_metric
 from lmray.evaluate.metric_table import format_delta, format_metric, select_table_metrics
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE, render_suspect_labels
+from lmray.result_details import Details, EvaluationDetails, parse_details
 from lmray.store.metrics.names import get_metric
 from lmray.store.metrics.page import (
     Cell,
@@ -163,15 +164,20 @@ def format_next_run(run: str, next_run: NextRun) -> str:
     return shlex.join(["lmray", "run", f"{run}/{RunFolder.JOB}", *overrides])
 
 
+def get_baselines(details: Details) -> Baselines | None:
+    return cast(Baselines, details.baselines) or None
+
+
 def list_baseline_facts(result: Result) -> list[tuple[str, str]]:
     """The lines of a summary, as labels with their texts. For an evaluation, they are about its last target."""
-    if "baselines" not in result.details:
+    details = parse_details(result.details)
+    baselines = get_baselines(details)
+    if baselines is None:
         return []
-    baselines: Baselines = result.details["baselines"]
     target = "tuned"
     subject = "the tuned model"
-    if "targets" in result.details:
-        target = list(result.details["targets"])[-1]
+    if isinstance(details, EvaluationDetails):
+        target = list(details.targets)[-1]
         subject = target
 
     facts = []
@@ -196,9 +202,8 @@ def list_baseline_facts(result: Result) -> list[tuple[str, str]]:
 
 def render_training_baselines(result: Result | None, folder: Path) -> Iterator[str]:
     """The sections of the report on the training run in `folder`. None if its result has no baselines."""
-    if result is None or "baselines" not in result.details:
+    if result is None or (baselines := get_baselines(Details.from_json(result.details))) is None:
         return
-    baselines: Baselines = result.details["baselines"]
     yield from _render_comparison(baselines, {"tuned": result.metrics}, {"tuned": "The tuned model"})
 
     if next_runs := list_next_runs(baselines):
@@ -221,11 +226,10 @@ def remove_next_run(html: str) -> str:
     return before + rest.partition("</div>")[2]
 
 
-def render_evaluation_baselines(result: Result) -> Iterator[str]:
+def render_evaluation_baselines(details: EvaluationDetails) -> Iterator[str]:
     """The section of a comparison, if its job has training rows."""
-    if "baselines" in result.details:
-        targets = result.details["targets"]
-        yield from _render_comparison(result.details["baselines"], targets, {label: label for label in targets})
+    if baselines := get_baselines(details):
+        yield from _render_comparison(baselines, details.targets, {label: label for label in details.targets})
 
 
 def _render_comparison(

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from lmray.common.units import human_seconds
 from lmray.context import Result
 from lmray.evaluate.baseline_report import render_evaluation_baselines
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.error_page import render_target_errors
-from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, list_compared_metrics
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
 from lmray.evaluate.seen_rows import describe_seen
+from lmray.result_details import EvaluationDetails
 from lmray.store.metrics.names import get_metric
 from lmray.store.metrics.page import Cell, number_cell, render_heading, render_page, render_paragraph, render_table
 from lmray.store.storage.files import write_atomic
@@ -29,22 +28,22 @@ MAX_PROMPTS_SHOWN = 50
 def write_comparison(
     path: Path, *, name: str, result: Result, completions: Mapping[str, Sequence[CompletionRecord]]
 ) -> None:
-    """Write the report of evaluation `name`; `result.details` holds `targets`, `reference` and `deltas`."""
-    num_targets = len(result.details["targets"])
+    """Write the report of evaluation `name`."""
+    details = EvaluationDetails.from_json(result.details)
+    num_targets = len(details.targets)
     summary = render_paragraph(f"{num_targets} target(s) in {human_seconds(result.seconds)}", "quiet")
-    body = [render_heading(name, 1), summary, *_render_metrics(result.details), *render_judge_section(path.parent)]
-    body += render_evaluation_baselines(result)
+    body = [render_heading(name, 1), summary, *_render_metrics(details), *render_judge_section(path.parent)]
+    body += render_evaluation_baselines(details)
     body += render_groups_section(path.parent)
-    sheets = result.details.get(ERROR_SHEETS, {})
-    body += render_target_errors(Path(result.run), result.details["reference"], sheets, completions)
+    body += render_target_errors(Path(result.run), details.reference, details.error_sheets, completions)
     body += [*render_confusions(completions), *_render_completions(completions, Path(result.run))]
     write_atomic(path, render_page(name, body))
 
 
-def _render_metrics(details: Mapping[str, Any]) -> Iterator[str]:
-    targets = details["targets"]
-    reference = details["reference"]
-    deltas = details["deltas"]
+def _render_metrics(details: EvaluationDetails) -> Iterator[str]:
+    targets = details.targets
+    reference = details.reference
+    deltas = details.deltas
     labels = [reference, *(label for label in targets if label != reference)]
     yield render_heading("Metrics")
     rows = []
@@ -55,8 +54,8 @@ def _render_metrics(details: Mapping[str, Any]) -> Iterator[str]:
     if deltas:
         caption = f"Small print: difference from {reference}, with the {INTERVALS}. Colored if it excludes zero."
         yield render_paragraph(caption, "quiet")
-    yield from map(render_paragraph, describe_seen(details.get("seen_rows", {}), details.get("rows", 0)))
-    yield from map(render_paragraph, describe_usage(details.get("servers", {})))
+    yield from map(render_paragraph, describe_seen(details.seen_rows, details.rows))
+    yield from map(render_paragraph, describe_usage(details.servers))
     if any(name.endswith("_stderr") for name in targets[reference]):
         yield render_paragraph("±: standard error over the examples.", "quiet")
 

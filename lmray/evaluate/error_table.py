@@ -19,9 +19,6 @@ from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
 
 ERROR_FILES = ("errors-*.csv", "errors-*.json")
-ERROR_SHEETS = "error_sheets"
-"""The key of a result's `details` that holds the name of each target's CSV file. A file that is not listed there is
-not read: it may be left from another run of the job."""
 BYTE_ORDER_MARK = "\ufeff"
 """Without it, Excel does not read a CSV file as UTF-8."""
 Value = str | int | float | None

@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from lmray.errors import ArtifactError
+from lmray.result_details import Details
 from lmray.store.storage.files import write_atomic
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
@@ -95,12 +96,9 @@ def format_group(name: str | None) -> str:
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in name)
 
 
-def describe_worst_groups(details: Mapping[str, object]) -> list[str]:
-    """For the terminal, from a result's `details`: the worst group of each column that the job names."""
-    tables = details.get("groups")
-    if not isinstance(tables, list):
-        return []
-
+def describe_worst_groups(details: Details) -> list[str]:
+    """For a summary: the worst group of each column that the job names."""
+    tables = details.groups
     lines = []
     for table in tables:
         if table["by"] in (SOURCE, LABEL) or table["metric"] != tables[0]["metric"]:

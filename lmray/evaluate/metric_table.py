@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
 
+from lmray.result_details import EvaluationDetails
 from lmray.store.metrics.names import ANSWER_SHARES
 
 
@@ -62,15 +62,15 @@ def list_compared_metrics(targets: Mapping[str, Mapping[str, float]]) -> list[st
     return select_table_metrics({name: value for metrics in targets.values() for name, value in metrics.items()})
 
 
-def comparison_rows(details: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
+def comparison_rows(details: EvaluationDetails) -> tuple[list[str], list[list[str]]]:
     """Header and rows of a comparison as plain text: one row per metric, with each other target's difference from the
     reference and its 95 % confidence interval."""
-    targets = details["targets"]
-    reference = details["reference"]
+    targets = details.targets
+    reference = details.reference
     header = ["", reference]
     names = list_compared_metrics(targets)
     rows = [[format_name(name), format_metric(name, targets[reference])] for name in names]
-    for label, deltas in details["deltas"].items():
+    for label, deltas in details.deltas.items():
         header += [label, "difference, 95 %"]
         for name, row in zip(names, rows, strict=True):
             delta = deltas.get(name)

@@ -30,7 +30,7 @@ from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.embedder_targets import needs_head
 from lmray.evaluate.engine import EngineRunner
 from lmray.evaluate.error_ranking import save_target_errors
-from lmray.evaluate.error_table import ERROR_SHEETS, remove_error_tables
+from lmray.evaluate.error_table import remove_error_tables
 from lmray.evaluate.evaluator import (
     LOSSES,
     EvalData,
@@ -142,7 +142,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     if ctx.has_report:  # a trial has no reader, and the text and the values of a site's rows stay at the site
         warnings: list[str] = []
         if error_sheets := save_target_errors(results, prepared.held_out, job.evaluate, ctx.folder, warnings):
-            details[ERROR_SHEETS] = error_sheets
+            details["error_sheets"] = error_sheets
         if warnings:
             details["warnings"] = redact_urls(warnings)
         if baselines := score_evaluation_baselines(pinned, prepared, results):

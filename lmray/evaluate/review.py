@@ -22,6 +22,7 @@ from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
 from lmray.evaluate.confidence import reference_label, wilson_interval
 from lmray.evaluate.thumbnails import render_thumbnails
+from lmray.result_details import EvaluationDetails
 from lmray.store.metrics.page import render_page
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import find_free_archive
@@ -119,7 +120,7 @@ def count_votes(run: Path, votes: Path) -> ReviewResult:
 
     review = _tally(key, choices, by_label)
     result = RunFolder(run).read_result(hint="run the evaluation again")
-    replaced = result.get("details", {}).get("human_review")
+    replaced = EvaluationDetails.from_json(result.get("details")).human_review
     if replaced is not None and replaced != asdict(review):
         _keep_tally(run, replaced)
     _save_votes(run, key, choices, review)

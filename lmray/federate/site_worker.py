@@ -24,6 +24,7 @@ from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import ResolvedModel
 from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.programs import open_local_context, run_program
+from lmray.result_details import EvaluationDetails
 from lmray.scheduling.resources.hardware import Machine, freeze_gc
 from lmray.store.metrics.events import read_events
 from lmray.store.run_folder import RunFolder
@@ -137,10 +138,11 @@ class SiteWorker:
             with open_local_context(job, f"{self._place}/held-out", has_report=False, as_worker=True) as context:
                 result = run_program(job, context, prepared=prepared)
         free_memory()  # or the next round would hold two models
-        base = result.details["targets"].get("base", {})
+        details = EvaluationDetails.from_json(result.details)
+        base = details.targets.get("base", {})
         metrics = {name.replace("eval.", "base.", 1): value for name, value in base.items()} | dict(result.metrics)
         reply = SiteMetrics({"rows": len(prepared.held_out.examples), **metrics})
-        digests = result.details["score_digests"][tuned.label]
+        digests = dict(details.score_digests[tuned.label])
         reply.digests = digests | {name.replace("eval.", "base.", 1): digest for name, digest in digests.items()}
         return reply
 

@@ -72,7 +72,7 @@ def load_finished_result(job: BatchJob, plan: GeneratePlan) -> Result | None:
     result = Result(**RunFolder(run_folder(job)).read_result(hint=hint)).with_run_folder(run_folder(job))
     if result.status != "failed":
         result = replace(result, status="already-done")
-    return None if isinstance(job, SynthesizeJob) and not has_current_rows(job, plan, result.details) else result
+    return None if isinstance(job, SynthesizeJob) and not has_current_rows(job, plan, result) else result
 
 
 def generate(

@@ -13,6 +13,7 @@ from transformers import PreTrainedTokenizerBase
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.components.recipes.base import TeacherRequest, TeacherSample, find_user_text
+from lmray.context import Result
 from lmray.data.base import Example
 from lmray.data.provenance import COLUMN, make_provenance
 from lmray.data.reasoning import split_reasoning
@@ -32,6 +33,7 @@ from lmray.generate.shards import OutputRow
 from lmray.generate.teacher import TeacherPrompts
 from lmray.generate.tool_calls import INVALID_CALL, Tools, read_valid_calls, split_calls
 from lmray.job import SynthesizeJob
+from lmray.result_details import BatchDetails
 from lmray.store.metrics.page import (
     number_cell,
     render_cards,
@@ -116,11 +118,12 @@ def _read_prompts(job: SynthesizeJob, plan: GeneratePlan) -> tuple[TeacherPrompt
     return prepared.prompts, prepared.tokenizer
 
 
-def has_current_rows(job: SynthesizeJob, plan: GeneratePlan, details: Mapping[str, Any]) -> bool:
-    """Whether the rows of the result with `details` are intact, and were selected as `plan` says."""
+def has_current_rows(job: SynthesizeJob, plan: GeneratePlan, result: Result) -> bool:
+    """Whether the rows of `result` are intact, and were selected as `plan` says."""
+    details = BatchDetails.from_json(result.details)
     path = output_folder(job) / ROWS
-    is_current = details.get("selection") == _get_selection(plan)
-    return is_current and path.is_file() and sha256_file(path) == details.get("data_sha256")
+    is_current = details.selection == _get_selection(plan)
+    return is_current and path.is_file() and sha256_file(path) == details.data_sha256
 
 
 def keep_edited_rows(job: SynthesizeJob, result_path: Path) -> None:
@@ -129,7 +132,7 @@ def keep_edited_rows(job: SynthesizeJob, result_path: Path) -> None:
         return
     result = read_json(result_path, hint="remove it, and the same command rebuilds it from the shards")
     path = output_folder(job) / ROWS
-    if copy := keep_if_edited(path, result.get("details", {}).get("data_sha256")):
+    if copy := keep_if_edited(path, BatchDetails.from_json(result.get("details")).data_sha256):
         logger.warning(f"{path} was edited, and is written again; the edited rows are kept as {copy.name}")
 
 

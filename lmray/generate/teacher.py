@@ -27,6 +27,7 @@ from lmray.generate.facts import SynthesisFacts
 from lmray.job import SynthesizeJob
 from lmray.job.inputs import identify_inputs, list_changed, list_unplanned_inputs, read_inputs
 from lmray.models.precision import resolve_dtype
+from lmray.result_details import BatchDetails
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import sha256_file, sha256_json
@@ -120,7 +121,8 @@ def _add_reward_inputs(job: SynthesizeJob, selection: str) -> str:
 
     # A finished run whose selection has no such digests stays finished, unless a recorded input has changed.
     run = RunFolder(run_folder(job))
-    if run.is_finished and run.read_result(hint=RESTART_HINT).get("details", {}).get("selection") == selection:
+    stored = run.read_result(hint=RESTART_HINT) if run.is_finished else {}
+    if BatchDetails.from_json(stored.get("details")).selection == selection:
         recorded = {field.removeprefix("filters."): one for field, one in (read_inputs(run.path) or {}).items()}
         if not list_changed(recorded, current):
             return selection

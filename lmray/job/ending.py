@@ -16,6 +16,7 @@ from lmray.job.base import EvaluateArgs
 from lmray.job.changes import SOURCES, list_changes
 from lmray.job.inputs import Input, list_unplanned_inputs
 from lmray.job.train import TrainArgs, TrainJob
+from lmray.result_details import ModelDetails
 from lmray.scheduling.resources.spec import ONE_WORKER
 
 EVALUATE_PREFIX = "evaluate."
@@ -86,7 +87,7 @@ def has_same_evaluation(job: TrainJob, stored: Fields, *, may_move: bool = True)
 def has_same_output(job: TrainJob, result: Mapping[str, Any], stored_job: Mapping[str, Any] | None) -> bool:
     """Whether a finished run has made all that the `output` of `job` asks for. `result` is the content of the run's
     `result.json`, and `stored_job` the content of its `job.yaml`, if it has one."""
-    if result.get("details", {}).get("quantize") != job.quantization_settings:
+    if ModelDetails.from_json(result.get("details")).quantize != job.quantization_settings:
         return False
     if job.output is None or not job.output.registry:
         return True

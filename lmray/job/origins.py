@@ -18,6 +18,7 @@ from lmray.data.question import format_choice
 from lmray.data.spec import DataSource
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.models.saved import is_saved_folder
+from lmray.result_details import ModelDetails
 from lmray.store.artifacts.artifact import KINDS, Artifacts
 from lmray.store.run_folder import RunFolder
 from lmray.store.storage.store import open_store
@@ -87,7 +88,7 @@ def list_origins(target: str, storage: str | None = None) -> list[dict[str, Any]
     if is_saved_folder(folder):
         run = RunFolder(folder.resolve().parent)
         result = run.read_result(hint="add `--mapping`") if folder.name in KINDS and run.is_finished else {}
-        return [result.get("details", {}).get("origin", {})]
+        return [ModelDetails.from_json(result.get("details")).origin]
     with suppress(ArtifactError):  # a parent may have been removed
         artifact = Artifacts(open_store(storage)).find(target)
         parents = () if artifact.origin.get("mappings") else artifact.parents

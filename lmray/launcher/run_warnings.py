@@ -12,6 +12,7 @@ from lmray.context import Result
 from lmray.launcher.failures import FAILURE_ATTRIBUTE
 from lmray.launcher.state import Returned
 from lmray.launcher.tracker import get_reporter, observing_messages
+from lmray.result_details import Details
 
 MAX_KEPT_WARNINGS = 50
 """How many of a run's warnings its result gets. A long run may warn at every step."""
@@ -37,13 +38,13 @@ def collect_warnings() -> Iterator[list[str]]:
 
 def add_warnings(result: Result, logged: Sequence[str]) -> Result:
     """Adds the `logged` warnings to the result's own, also in the job's record, from which a client reads them."""
-    own = result.details.get("warnings", [])
-    known = [*own, *result.details.get("plan_warnings", ())]
+    details = Details.from_json(result.details)
+    known = [*details.warnings, *details.plan_warnings]
     # A worker's warning may be logged with its rank or trial before it.
     added = [redact(text) for text in logged if not any(warning in text for warning in known)]
     if not added or not result.run:  # an endpoint has no run, and its warnings of past weeks are no result
         return result
 
-    result = replace(result, details={**result.details, "warnings": [*own, *added]})
+    result = replace(result, details={**result.details, "warnings": [*details.warnings, *added]})
     get_reporter()(Returned(result.to_json()))
     return result

@@ -17,8 +17,7 @@ from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes, human_count, human_seconds
 from lmray.context import Result
 from lmray.errors import ArtifactError
-from lmray.evaluate.baseline_report import NextRun, format_next_run, list_baseline_facts, list_next_runs
-from lmray.evaluate.error_table import ERROR_SHEETS
+from lmray.evaluate.baseline_report import NextRun, format_next_run, get_baselines, list_baseline_facts, list_next_runs
 from lmray.evaluate.group_scores import describe_worst_groups
 from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.hosted.usage import describe_usage
@@ -30,6 +29,18 @@ from lmray.evaluate.metric_table import (
     list_compared_metrics,
 )
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE
+from lmray.result_details import (
+    BatchDetails,
+    Details,
+    EvaluationDetails,
+    FederationDetails,
+    Intervals,
+    ModelDetails,
+    PipelineDetails,
+    SweepDetails,
+    TrainingDetails,
+    parse_details,
+)
 from lmray.store.metrics.names import ANSWER_SHARES, SEEN_ROWS, get_metric
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import parse_file
@@ -78,8 +89,6 @@ FACTS = {
 }
 """By the label of a line, the text for each of its metrics. A metric that a result lacks is left out."""
 Metrics = Mapping[str, float]
-Intervals = Mapping[str, Mapping[str, float]]
-"""By metric, the fields of a `ScoreInterval` or a `MetricDelta` of `lmray.evaluate.confidence`."""
 
 
 @dataclass(frozen=True)
@@ -241,10 +250,11 @@ class StoreAccess:
 
     def suggest_files(self, result: Result) -> list[Line]:
         lines = self.suggest_report(result)
-        sheets = list(result.details.get(ERROR_SHEETS, {}).values())
+        details = Details.from_json(result.details)
+        sheets = list(details.error_sheets.values())
         lines += [Line("errors", code=f"{result.run}/{sheet}") for sheet in sheets]
 
-        if "suspects" in result.details.get("baselines", {}):
+        if "suspects" in details.baselines:
             sheets.append(SUSPECTS_FILE)
         if sheets and self.is_remote:
             name = result.run.rpartition("/")[2]
@@ -252,9 +262,10 @@ class StoreAccess:
         return lines
 
     def suggest_report(self, result: Result) -> list[Line]:
-        if "answers" in result.details:  # batch inference writes no report
+        details = parse_details(result.details)
+        if isinstance(details, BatchDetails) and details.answers:  # batch inference writes no report
             return []
-        page = RunFolder.COMPARISON if "targets" in result.details else RunFolder.REPORT
+        page = RunFolder.COMPARISON if isinstance(details, EvaluationDetails) else RunFolder.REPORT
         lines = [Line("report", code=f"{result.run}/{page}")]
         if self.is_remote:
             name = result.run.rpartition("/")[2]
@@ -317,30 +328,27 @@ def summarize(result: Result, access: Access | None) -> Summary:
 def _compare_with_baselines(result: Result, access: Access | None) -> list[Line]:
     """The comparison with the baselines, and the runs to try if the model does not beat them."""
     lines = [Line(label, text) for label, text in list_baseline_facts(result)]
-    baselines = result.details.get("baselines", {})
-    if access is not None and baselines.get("scores"):
+    baselines = get_baselines(Details.from_json(result.details))
+    if access is not None and baselines is not None and baselines.get("scores"):
         lines += [access.suggest_run(result, next_run) for next_run in list_next_runs(baselines)]
     return lines
 
 
 def _tabulate_answer(result: Result) -> Table:
-    """The scores of a run of any kind. A result does not name its kind, so its details tell."""
-    details = result.details
-    intervals = details.get("intervals", {})
-    if "steps" in details:
-        return _tabulate_steps(details["steps"], intervals)
-    if "curve" in details:
-        return Table(notes=[details["curve"]["summary"]])
-    if "targets" in details:
-        targets = {details["reference"]: details["targets"][details["reference"]], **details["targets"]}
-        return _tabulate_scores(targets, intervals, details.get("deltas", {}))
-    if "trials" in details:
-        return _tabulate_sweep(result)
-
-    tuned = _select_scores(result.metrics, "eval.")
-    base = _select_scores(result.metrics, "base.")
-    targets = {"base": base, "tuned": tuned} if base else {"tuned": tuned}
-    return _tabulate_scores(targets, intervals, details.get("deltas", {}))
+    """The scores of a run of any kind."""
+    details = parse_details(result.details)
+    match details:
+        case PipelineDetails(steps=steps):
+            return _tabulate_steps(steps, details.intervals)
+        case SweepDetails(curve=curve):
+            return Table(notes=[curve["summary"]]) if curve else _tabulate_sweep(result, details)
+        case EvaluationDetails(targets=targets, reference=reference):
+            targets = {reference: targets[reference], **targets}
+        case _:
+            tuned = _select_scores(result.metrics, "eval.")
+            base = _select_scores(result.metrics, "base.")
+            targets = {"base": base, "tuned": tuned} if base else {"tuned": tuned}
+    return _tabulate_scores(targets, details.intervals, details.deltas)
 
 
 def _select_scores(metrics: Metrics, prefix: str) -> dict[str, float]:
@@ -415,29 +423,28 @@ def _join_remarks(remarks: Sequence[str]) -> list[str]:
     return [f"({'; '.join(remarks)})"] if remarks else []
 
 
-def _tabulate_sweep(result: Result) -> Table:
-    details = result.details
-    if "best" not in details:
+def _tabulate_sweep(result: Result, details: SweepDetails) -> Table:
+    if not details.best:
         return Table()
 
     role = "best so far" if result.status == "stopped" else "winner"
-    intervals = details.get("intervals", {}).get("tuned", {})
-    head = ["", f"{role} ({details['best']})"]
+    intervals = details.intervals.get("tuned", {})
+    head = ["", f"{role} ({details.best})"]
     headline = choose_headline_metric(result.metrics)
     names = sorted(result.metrics, key=lambda name: name != headline)
     rows = [[_label(name), _format_score(name, result.metrics, intervals)] for name in names]
 
-    baseline = details.get("baseline")
-    if baseline is not None and baseline["trial"] != details["best"]:
+    baseline = details.baseline
+    if baseline is not None and baseline["trial"] != details.best:
         head.insert(1, f"baseline ({baseline['trial']})")
         for name, row in zip(names, rows, strict=True):
             row.insert(1, _format_score(name, baseline["metrics"], {}))
 
     notes = _join_remarks(_explain_intervals([*intervals.values()]))
-    if shares := describe_answer_shares(details.get("answer_shares", {})):
+    if shares := describe_answer_shares(details.answer_shares):
         notes.append(f"answers of the {role}: {shares}")
-    if details.get("conclusion"):
-        notes.append(details["conclusion"])
+    if details.conclusion:
+        notes.append(details.conclusion)
     return Table(head, rows, notes)
 
 
@@ -495,16 +502,16 @@ def format_value(name: str, value: float) -> str:
 
 def _list_facts(result: Result) -> list[tuple[str, str]]:
     """What the run has done, as labels with their texts."""
-    details = result.details
+    details = parse_details(result.details)
     facts = []
-    if "trials" in details:
-        values = [f"{key}={_format_setting(value)}" for key, value in details.get("values", {}).items()]
-        if values:
-            facts.append(("best", f"of {details['trials']} trials: {' '.join(values)}"))
-    elif "rounds" in details:
-        facts.append(("rounds", f"{details['rounds']}; the result is that of round {details['round']}"))
+    match details:
+        case SweepDetails(values=values) if values:
+            settings = " ".join(f"{key}={_format_setting(value)}" for key, value in values.items())
+            facts.append(("best", f"of {details.trials} trials: {settings}"))
+        case FederationDetails():
+            facts.append(("rounds", f"{details.rounds}; the result is that of round {details.round}"))
 
-    if "trials" not in details and "steps" not in details:  # their metrics are those of one trial or step
+    if not isinstance(details, SweepDetails | PipelineDetails):  # their metrics are those of one trial or step
         for label, templates in FACTS.items():
             names = [name for name in templates if name in result.metrics]
             if "train.peak_gpu_memory_bytes" in names:  # on a GPU, the host's memory is of little interest
@@ -513,13 +520,13 @@ def _list_facts(result: Result) -> list[tuple[str, str]]:
             parts = ["1 step" if part == "1 steps" else part for part in parts]
             if parts:
                 facts.append((label, ", ".join(parts)))
-        if "early_stop" in details:
-            facts.append(("stopped", details["early_stop"]))
+    if isinstance(details, TrainingDetails) and details.early_stop:
+        facts.append(("stopped", details.early_stop))
 
     facts += [("groups", line) for line in describe_worst_groups(details)]
-    if dropped := details.get("dropped"):
-        facts.append(("dropped", ", ".join(f"{count:,} {reason}" for reason, count in dropped.items())))
-    return facts + [("server", line) for line in describe_usage(details.get("servers", {}))]
+    if isinstance(details, BatchDetails) and details.dropped:
+        facts.append(("dropped", ", ".join(f"{count:,} {reason}" for reason, count in details.dropped.items())))
+    return facts + [("server", line) for line in describe_usage(details.servers)]
 
 
 def _format_setting(value: object) -> str:
@@ -528,28 +535,34 @@ def _format_setting(value: object) -> str:
 
 def _list_problems(result: Result) -> list[tuple[str, str]]:
     """Regressions and failures, which are never left out."""
-    details = result.details
-    problems = [("regressed", text) for text in details.get("worse", ())]
+    details = parse_details(result.details)
+    problems = []
+    if isinstance(details, EvaluationDetails):
+        problems += [("regressed", text) for text in details.worse]
     if (decline := _describe_decline(result)) is not None:
         problems.append(("worse", decline))
-    problems += [("failed", text) for text in details.get("failed", ())]
-    for group in details.get("failures", ()):  # of a sweep
-        problems.append((group["cause"], f"{len(group['trials'])} trial(s): {group['reason']}"))
-    for region in details.get("unknown", ()):
-        problems.append(("unknown", f"{region['key']} {region['relation']} {region['value']}: every such trial failed"))
+    problems += [("failed", text) for text in details.failed]
+
+    if isinstance(details, SweepDetails):
+        for group in details.failures:
+            problems.append((group["cause"], f"{len(group['trials'])} trial(s): {group['reason']}"))
+        for region in details.unknown:
+            bound = f"{region['key']} {region['relation']} {region['value']}"
+            problems.append(("unknown", f"{bound}: every such trial failed"))
     return problems
 
 
 def _find_compared_score(result: Result) -> str | None:
     """The trained model's main score, unless gates or tolerances judge the result."""
-    if "steps" in result.details or "targets" in result.details:
+    if isinstance(parse_details(result.details), PipelineDetails | EvaluationDetails):
         return None
     return choose_headline_metric(_select_scores(result.metrics, "eval."))
 
 
 def _is_compressed(result: Result) -> bool:
-    quantize = result.details.get("quantize") or {}
-    return bool(result.details.get("is_pruned")) or quantize.get("quantize") not in (None, "merged")
+    details = ModelDetails.from_json(result.details)
+    quantize = details.quantize or {}
+    return details.is_pruned or quantize.get("quantize") not in (None, "merged")
 
 
 def _describe_decline(result: Result) -> str | None:
@@ -573,14 +586,14 @@ def _describe_decline(result: Result) -> str | None:
 
 def _may_be_chance(result: Result, name: str) -> bool:
     """Whether the intervals leave open that the base model and the trained model have the same score `name`."""
-    delta = result.details.get("deltas", {}).get("tuned", {}).get(name)
+    details = Details.from_json(result.details)
+    delta = details.deltas.get("tuned", {}).get(name)
     if delta is not None:
         return delta["low"] == delta["high"] or delta["low"] <= 0 <= delta["high"]
 
     # A federation has only each model's own interval.
-    intervals = result.details.get("intervals", {})
-    base = intervals.get("base", {}).get(name)
-    tuned = intervals.get("tuned", {}).get(name)
+    base = details.intervals.get("base", {}).get(name)
+    tuned = details.intervals.get("tuned", {}).get(name)
     return base is None or tuned is None or (tuned["low"] <= base["high"] and base["low"] <= tuned["high"])
 
 
@@ -601,17 +614,17 @@ def _advise_against_promotion(result: Result) -> str | None:
 
 def _list_warnings(result: Result) -> list[str]:
     """Each warning once. Those about held-out rows that a model was trained on come first."""
-    details = result.details
-    planned = details.get("plan_warnings", ())
-    logged = [text for text in details.get("warnings", ()) if not _is_foreseen(text, planned)]
+    details = EvaluationDetails.from_json(result.details)  # a training has no `seen_rows`
+    planned = details.plan_warnings
+    logged = [text for text in details.warnings if not _is_foreseen(text, planned)]
     logged += planned
 
     leaks = []
-    for label, count in details.get("seen_rows", {}).items():  # of an evaluation
+    for label, count in details.seen_rows.items():
         if count:
             own = [text for text in logged if f"`{label}` was trained on " in text]
             leaks += own or [f"{label} was trained on {count:,.0f} of the held-out rows"]
-    if not details.get("seen_rows") and (count := result.metrics.get(SEEN_ROWS)):
+    if not details.seen_rows and (count := result.metrics.get(SEEN_ROWS)):
         own = [text for text in logged if any(phrase in text for phrase in LEAK_PHRASES)]
         leaks += own or [f"the model was trained on {count:,.0f} of the held-out rows"]
     return list(dict.fromkeys([*leaks, *logged]))
@@ -626,16 +639,16 @@ def _is_foreseen(warning: str, planned: Sequence[str]) -> bool:
 
 def _list_outputs(result: Result, access: Access | None) -> list[Line]:
     """What the run has left, and the step that comes next."""
-    details = result.details
+    details = parse_details(result.details)
     lines = []
     if result.artifact:
         lines.append(Line("artifact", code=result.artifact))
-    elif details.get("kind") in details:  # the folder of an adapter or a model that is not registered
-        lines.append(Line(details["kind"], code=details[details["kind"]]))
-    if "answers" in details:
-        lines.append(Line("output", code=details["answers"]))
-    if "data" in details:
-        lines.append(Line("data", code=details["data"]))
+    elif isinstance(details, ModelDetails) and details.kind:  # an adapter or a model that is not registered
+        lines.append(Line(details.kind, code=details.folder))
+    if isinstance(details, BatchDetails) and details.answers:
+        lines.append(Line("output", code=details.answers))
+    if isinstance(details, BatchDetails) and details.data:
+        lines.append(Line("data", code=details.data))
     if not result.run:
         return lines
 
@@ -644,7 +657,7 @@ def _list_outputs(result: Result, access: Access | None) -> list[Line]:
     lines += (access or StoreAccess()).suggest_files(result)
 
     if access is not None and result.artifact and result.status != "failed":
-        if "steps" in details:  # a pipeline promotes by its own steps, behind its gates
+        if isinstance(details, PipelineDetails):  # a pipeline promotes by its own steps, behind its gates
             lines.append(Line("next", code=access.suggest_inspection(result.artifact)))
         elif advice := _advise_against_promotion(result):
             lines.append(Line("next", advice))

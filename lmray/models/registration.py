@@ -16,6 +16,7 @@ from typing import Any
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.models.saved import SavedBase, SavedModel
+from lmray.result_details import ModelDetails
 from lmray.scheduling.resources.hardware import is_out_of_memory
 from lmray.store.artifacts.artifact import Artifact, Artifacts, BucketFolder
 from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE, get_fingerprints_key
@@ -51,27 +52,27 @@ class Candidate:
     @classmethod
     def from_details(cls, details: Mapping[str, Any]) -> Candidate:
         """The result of the run whose `Result` has `details`."""
-        folder = Path(details[details["kind"]])
-        origin = details.get("origin") or {}
+        made = ModelDetails.from_json(details)
+        folder = Path(made.folder)
         probe = folder.with_name(PROBE_FILE)
         bits = 32
-        if settings := details.get("quantize"):
+        if settings := made.quantize:
             # A QLoRA adapter is merged into the original weights.
-            bits = 4 if origin.get("quantization") == "nf4" else SCHEME_BITS[settings["quantize"]]
+            bits = 4 if made.origin.get("quantization") == "nf4" else SCHEME_BITS[settings["quantize"]]
             if settings.get("merge_base"):  # other weights than those that the trainer had
                 probe = None
-        if details.get("is_frozen"):  # the result is the embedder that training began with
+        if made.is_frozen:  # the result is the embedder that training began with
             probe = None
         return cls(
             folder,
-            details["kind"],
-            details["base"],
-            parents=tuple(details["parents"]),
-            run_key=details["run_key"],
-            origin=origin,
+            made.kind,
+            made.base,
+            parents=tuple(made.parents),
+            run_key=made.run_key,
+            origin=made.origin,
             probe=probe,
             bits=bits,
-            has_quantized_scores=details.get("has_quantized_scores", False),
+            has_quantized_scores=made.has_quantized_scores,
             fingerprints=folder.with_name(FINGERPRINTS_FILE),
         )
 

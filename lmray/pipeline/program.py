@@ -36,6 +36,7 @@ from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecor
 from lmray.pipeline.resolve import download_named_folders, prefix_overrides, resolve_references, step_job
 from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
 from lmray.programs import JobRunner
+from lmray.result_details import EvaluationDetails
 from lmray.store.metrics.names import METRICS
 from lmray.store.metrics.page import (
     Cell,
@@ -296,10 +297,10 @@ def _read_intervals(record: StepRecord) -> Mapping[str, Any]:
     except (OSError, ValueError):  # the summary then shows the scores without intervals
         return {}
 
-    details = result.get("details", {})
-    for label, intervals in details.get("intervals", {}).items():
-        scores = details["targets"][label] if "targets" in details else result["metrics"]
-        is_own = label == "tuned" or "targets" in details
+    details = EvaluationDetails.from_json(result.get("details"))  # a training has `intervals` too, and no targets
+    for label, intervals in details.intervals.items():
+        scores = details.targets[label] if details.targets else result["metrics"]
+        is_own = label == "tuned" or bool(details.targets)
         if is_own and intervals and all(scores.get(name) == record.metrics.get(name) for name in intervals):
             return intervals
     return {}

@@ -14,6 +14,7 @@ from lmray.job.choices import spell_out
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
 from lmray.programs import JobRunner
+from lmray.result_details import EvaluationDetails, ModelDetails
 from lmray.scheduling.resources.hardware import is_out_of_memory
 from lmray.scheduling.resources.spec import ONE_WORKER
 from lmray.store.artifacts.artifact import Artifact, Artifacts
@@ -138,10 +139,8 @@ def score_version(evaluation: EvaluateJob, version: Artifact, run: JobRunner, *,
         raise OutOfMemoryError(f"run `{job.name}`", f"{version.ref} does not fit on its worker") from error
     if result.status == "stopped":
         raise ScoringStoppedError
-    if job.unseen_by and "rows" in result.details:
-        logger.info(
-            f"{prefix}: {version.ref} is scored on {result.details['rows']:,} rows that neither version has seen"
-        )
+    if job.unseen_by and (num_rows := EvaluationDetails.from_json(result.details).rows):
+        logger.info(f"{prefix}: {version.ref} is scored on {num_rows:,} rows that neither version has seen")
     scores = read_scores(job, result)
     add_evaluation(job, job.targets[-1], version.ref, scores, run=result.run)
     return scores
@@ -150,10 +149,11 @@ def score_version(evaluation: EvaluateJob, version: Artifact, run: JobRunner, *,
 def read_scores(job: Job, result: Result) -> Scores:
     """The metrics of the `result` of a step's `job`, with the digests of those that are scores."""
     if isinstance(job, EvaluateJob):
-        return Scores(result.metrics, result.details.get("score_digests", {}).get(job.targets[-1].label, {}))
+        by_target = EvaluationDetails.from_json(result.details).score_digests
+        return Scores(result.metrics, by_target.get(job.targets[-1].label, {}))
     if result.artifact is None:
         return Scores(result.metrics)
-    if isinstance(job, TrainJob) and (digests := result.details.get("origin", {}).get("score_digests")):
+    if isinstance(job, TrainJob) and (digests := ModelDetails.from_json(result.details).score_digests):
         return Scores(result.metrics, digests)  # a repeated ending has other scores than its version's record
 
     # A version that was registered before keeps its first scores, whose digests say nothing about other values.

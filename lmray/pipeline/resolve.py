@@ -14,6 +14,7 @@ from lmray.context import Result
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import REFERENCE, find_references
 from lmray.job.inputs import Identity
+from lmray.result_details import BatchDetails
 from lmray.store.runs.mirror import is_synced
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import sha256_json
@@ -83,8 +84,8 @@ def _look_up(reference: str, outputs: Mapping[str, Mapping[str, str]]) -> str:
 
 def extract_outputs(result: Result) -> dict[str, str]:
     """The outputs of `result` that later steps can reference."""
-    outputs = {"run": result.run, "artifact": result.artifact, "answers": result.details.get("answers")}
-    outputs["data"] = result.details.get("data")
+    details = BatchDetails.from_json(result.details)
+    outputs = {"run": result.run, "artifact": result.artifact, "answers": details.answers, "data": details.data}
     return {name: str(value) for name, value in outputs.items() if value}
 
 

@@ -38,6 +38,7 @@ from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, GateResul
 from lmray.pipeline.rescoring import ScoringStoppedError, read_scores
 from lmray.pipeline.resolve import export_folder, extract_outputs
 from lmray.programs import JobRunner
+from lmray.result_details import EvaluationDetails
 from lmray.serve.promotion import ProposedPromotion, promote_version
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.verdicts import Verdict, record_verdict
@@ -226,7 +227,8 @@ def _run_job_step(step: ReadyStep, config: Job, started: StepRecord, run: JobRun
     outputs = extract_outputs(result)
     metrics = {**result.metrics, **_get_base(result)}
     if result.status == "failed":
-        error = "; ".join(result.details.get("worse") or result.details.get("failed", ())) or "failed"
+        details = EvaluationDetails.from_json(result.details)  # every kind has `failed`
+        error = "; ".join(details.worse or details.failed) or "failed"
         return started.finish(FAILED, error=error, gives=outputs, metrics=metrics)
 
     digests = read_scores(config, result).digests
@@ -238,18 +240,18 @@ def _run_job_step(step: ReadyStep, config: Job, started: StepRecord, run: JobRun
 
 def _log_servers(name: str, result: Result) -> None:
     """Says what the step `name` asked of chat servers, and how sure a comparison with one is."""
-    servers = result.details.get("servers", {})
-    for line in describe_usage(servers):
+    details = EvaluationDetails.from_json(result.details)  # a synthesis has `servers` too
+    for line in describe_usage(details.servers):
         logger.info(f"{name}: {line}")
-    if (reference := result.details.get("reference")) in servers:
-        for label, deltas in result.details["deltas"].items():
+    if (reference := details.reference) in details.servers:
+        for label, deltas in details.deltas.items():
             differences = ", ".join(f"{metric} {format_delta(delta)}" for metric, delta in deltas.items())
             logger.info(f"{name}: {label} minus {reference}, with 95 % intervals: {differences}")
 
 
 def _get_base(result: Result) -> dict[str, float]:
     """The metrics of an evaluation's target `base`, under the names that training gives them."""
-    metrics = result.details.get("targets", {}).get("base", {})
+    metrics = EvaluationDetails.from_json(result.details).targets.get("base", {})
     return {f"base.{name.removeprefix('eval.')}": value for name, value in metrics.items() if name.startswith("eval.")}
 
 

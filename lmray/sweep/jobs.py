@@ -165,16 +165,16 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
         return None
     if sweep.get_phase(trial.values) in ("tune", "sample"):  # such a trial cannot win
         return None
-    kind = trial.details["kind"]
+    made = trial.made
     job = get_train_job(sweep)
     model = apply_values(sweep, trial.values).model  # an adapter is timed on the base model of its own trial
-    if kind == "model":
-        overrides = {"source": trial.details["model"], "revision": None, "rope_scaling": None}
+    if made.kind == "model":
+        overrides = {"source": made.model, "revision": None, "rope_scaling": None}
         overrides |= {"chat_template": None, "add_tokens": ()}
         model = model.model_copy(update=overrides)  # the saved model includes these settings
     if trial.scored_on == UNQUANTIZED:
         model = model.model_copy(update={"quantization": None})
-    target = Target(label="trial", adapter=trial.details["adapter"] if kind == "adapter" else None)
+    target = Target(label="trial", adapter=made.adapter if made.kind == "adapter" else None)
     return EvaluateJob(
         name=f"trial-{trial.id}",
         storage=job.storage,

@@ -14,6 +14,7 @@ from lmray.errors import DataError
 from lmray.evaluate.scores import SCORES_FILE
 from lmray.job import SweepJob
 from lmray.models.registration import NOT_COMPARED, Verification, register_model
+from lmray.result_details import SweepDetails
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.event_segments import combine_stamps, read_event_log
@@ -132,7 +133,7 @@ def _read_winner_id(folder: Path) -> str | None:
     if not RunFolder(folder).is_finished:
         return None
     result = RunFolder(folder).read_result(hint="remove it; running the sweep writes it again")
-    return result.get("details", {}).get("best")
+    return SweepDetails.from_json(result.get("details")).best or None
 
 
 def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> dict[str, Any]:

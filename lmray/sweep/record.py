@@ -15,6 +15,7 @@ from typing import Any, Literal
 from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.job.sweep import EARLY_STOPPING_METRIC
+from lmray.result_details import ModelDetails
 from lmray.store.metrics.events import read_events
 from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import read_json, write_json
@@ -56,7 +57,7 @@ class Trial:
     losses: Mapping[int, float] = field(default_factory=dict)
     """The sweep's `rung_metric` by step, which need not be a loss. Without a rung metric, this holds `eval.loss`."""
     details: Mapping[str, Any] | None = None
-    """A finished trial's `kind`, `base` and `run_key`, and its output folder under the key that `kind` names."""
+    """Those of a finished trial's result; see `made`."""
     seed_scores: tuple[float, ...] = ()
     """The quality metric with each seed, for a finalist of `confirm_seeds`. See `lmray.sweep.uncertainty`."""
     is_tied: bool = False
@@ -73,11 +74,16 @@ class Trial:
     """The confidence interval of the trial's own quality metric. Only a sweep over base models computes it."""
 
     @property
+    def made(self) -> ModelDetails:
+        """What the trial has made. It is empty unless the trial has finished."""
+        return ModelDetails.from_json(self.details)
+
+    @property
     def scored_on(self) -> str | None:
         """For a finished QLoRA trial, the base model of its scores: `unquantized`, `nf4` or `int8`."""
-        if self.details is None or self.details.get("kind") != "adapter":
+        if self.made.kind != "adapter":
             return None
-        origin = self.details.get("origin", {})
+        origin = self.made.origin
         return origin.get("scored_on", origin.get("quantization"))
 
     @property

@@ -162,9 +162,7 @@ def describe_drift(job: SweepJob, trial: Trial, run: Trial) -> str | None:
 
 
 def _get_result_folder(run: Trial) -> Path | None:
-    if not run.details or "kind" not in run.details:
-        return None
-    return Path(run.details[run.details["kind"]])
+    return Path(run.made.folder) if run.made.kind else None
 
 
 def _read_copy(folder: Path, trial: Trial) -> Trial | None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.errors import ArtifactError
-from lmray.evaluate.error_table import ERROR_SHEETS
+from lmray.result_details import TrainingDetails
 from lmray.store.metrics.events import Attempt, extract_metrics, read_attempts, read_events
 from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_atomic
@@ -73,9 +73,14 @@ class RunRecord:
         return self.events[-1]["step"] if self.events else 0
 
     @property
+    def details(self) -> TrainingDetails:
+        """Those of the run's result. They are empty if it has none."""
+        return TrainingDetails.from_json(self.result.details if self.result else None)
+
+    @property
     def error_sheets(self) -> Mapping[str, str]:
         """The CSV files of the worst validation rows, by target. Empty if the run has not recorded them."""
-        return self.result.details.get(ERROR_SHEETS, {}) if self.result else {}
+        return self.details.error_sheets
 
     @property
     def status(self) -> str:
@@ -95,7 +100,7 @@ class RunRecord:
     @property
     def deltas(self) -> Mapping[str, Mapping[str, float]]:
         """Each metric's change from the base model, with its confidence interval, if the base model was evaluated."""
-        return (self.result.details if self.result else {}).get("deltas", {}).get("tuned", {})
+        return self.details.deltas.get("tuned", {})
 
 
 def read_record(folder: Path) -> RunRecord:

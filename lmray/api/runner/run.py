@@ -29,6 +29,7 @@ from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray.capacity.auto_gpus import count_local_gpus, resolve_auto_gpus
 from lmray.on_ray.connection.compatibility import check_installed_ray
 from lmray.on_ray.connection.environment import joins_existing_cluster
+from lmray.result_details import ModelDetails
 from lmray.store.runs.kind import check_same_kind
 from lmray.store.runs.owner import name_owner_in_refusals
 from lmray.store.runs.storage import open_run_storage
@@ -135,9 +136,8 @@ def _check_release() -> None:
 
 
 def _download_weights(job: Job, result: Result) -> None:
-    for kind in ("adapter", "model"):
-        if kind in result.details:
-            open_run_storage(job).localize(Path(result.details[kind]))
+    if folder := ModelDetails.from_json(result.details).folder:
+        open_run_storage(job).localize(Path(folder))
 
 
 def _resolve_hardware(job: Job) -> Job:

@@ -27,6 +27,7 @@ from lmray.job import TrainJob
 from lmray.job.stored import parse_stored_job
 from lmray.launcher.job_files import list_input_keys, restore_job_files
 from lmray.launcher.records import list_record_keys, read_records
+from lmray.result_details import ModelDetails, parse_details
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.metrics.names import CUT_OFF
 from lmray.store.run_folder import RunFolder
@@ -69,12 +70,12 @@ def find_scored_run(store: Store, version: Artifact) -> ScoredRun:
         except (ValueError, PermissionError):  # a colleague's run must not stop the search
             unreadable.append(place)
             continue
-        details = result.get("details") or {}
-        if details.get("run_key") != version.run_key or "best" in details:
+        details = parse_details(result.get("details") or {})
+        if not isinstance(details, ModelDetails) or details.run_key != version.run_key:
             continue
 
         # A trial names no version, and shares its run key with the trials that only quantize it otherwise.
-        run = ScoredRun(place, result["metrics"], details.get("origin", {}).get("score_digests", {}))
+        run = ScoredRun(place, result["metrics"], details.score_digests)
         registered = (result.get("artifact") or "").partition("@")[2]  # a later ending may have used another name
         if version.ref.endswith(f"@{registered}") or (not registered and _has_same_scores(run, version)):
             return run

@@ -43,6 +43,7 @@ from lmray.on_ray.jobs.client import connect, convert_api_errors, is_unknown_job
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
 from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.runtime_env import RuntimeEnvSource, apply_runtime_env, make_image_error, resolve_runtime_env
+from lmray.result_details import EvaluationDetails
 from lmray.scheduling.queue import Cluster, ResourceRequest
 from lmray.scheduling.releases import VERSION_KEY
 from lmray.serve.tracing.environment import warn_of_local_variables
@@ -171,8 +172,8 @@ class Run:
             return Result(**printed)
         if status == "stopped":
             return Result("stopped", run="")
-        details = printed.get("details", {})  # of an evaluation or a pipeline
-        found = printed.get("error") or "; ".join(details.get("worse") or details.get("failed") or ())
+        details = EvaluationDetails.from_json(printed.get("details"))  # a pipeline has `failed`
+        found = printed.get("error") or "; ".join(details.worse or details.failed)
         found = found or f"{status} without a result: {(self.info().message or 'no message').strip()[-2000:]}"
         hint = f"`lmray jobs logs {self.id}` shows its output"
         if "ModuleNotFoundError" in str(found):

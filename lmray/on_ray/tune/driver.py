@@ -38,6 +38,7 @@ from lmray.on_ray.tune.trainable import Program, SweepTrial, needs_ray_train
 from lmray.on_ray.workers.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.workers.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
+from lmray.result_details import SweepDetails
 from lmray.scheduling.admission import DRIVER_BYTES, count_max_drivers
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, to_request
 from lmray.scheduling.resources.hardware import Machine, get_local_machine
@@ -127,7 +128,7 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
 
     # Tune's grid may lack trials of an earlier attempt; then it is rebuilt from the trial folders.
     grid = engine.grid
-    if grid is not None and len(grid) == result.details["trials"]:
+    if grid is not None and len(grid) == SweepDetails.from_json(result.details).trials:
         return SweepResult(*_get_fields(result), load_grid=lambda: grid)
     return SweepResult(*_get_fields(result), load_grid=lambda: _replay(resolved))
 

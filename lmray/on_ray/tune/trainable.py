@@ -34,6 +34,7 @@ from lmray.on_ray.tune.train_run import TrainRun
 from lmray.on_ray.workers.driver_log import relay_to_driver
 from lmray.on_ray.workers.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
+from lmray.result_details import ModelDetails
 from lmray.scheduling.queue import to_request
 from lmray.scheduling.resources.hardware import Machine, freeze_gc
 from lmray.store.metrics.events import extract_metrics, read_events
@@ -206,7 +207,8 @@ class JobTrial(_Training):
         self._reported_step = events[-1]["step"] if events else 0
         is_paused = result.status == "stopped" and until is not None and self._reported_step >= until
         metrics = extract_metrics(events[-1]) if events and result.status == "stopped" else result.metrics
-        paths = {name: result.details[name] for name in ("adapter", "model") if name in result.details}
+        made = ModelDetails.from_json(result.details)
+        paths = {made.kind: made.folder} if made.folder else {}
         return {**metrics, **paths, "run": result.run, "step": self._reported_step, "done": not is_paused}
 
     def save_checkpoint(self, checkpoint_dir: str) -> None:

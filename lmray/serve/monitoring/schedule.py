@@ -16,6 +16,7 @@ from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.evaluate.recheck import get_evaluation_statuses, resolve_versions
 from lmray.job import EvaluateJob, ScheduledEvaluation, ServeJob
+from lmray.result_details import EvaluationDetails
 
 POLL_INTERVAL_S = 10.0
 """Interval of the check for due evaluations."""
@@ -114,7 +115,8 @@ class EvaluationScheduler:
         result = self._run(evaluation.job, ended=lambda: not self._is_scheduled(evaluation))
         if result.status == "stopped":
             return
-        evaluated = result.details.get("versions", targets)  # a stage may have moved meanwhile
+        details = EvaluationDetails.from_json(result.details)
+        evaluated = details.versions or targets  # a stage may have moved meanwhile
         self._attempts[evaluation.job.name] = _Attempt(evaluation.job, evaluated, self._clock())
-        for regression in result.details.get("worse", ()):
+        for regression in details.worse:
             logger.warning("evaluation `%s`: %s", evaluation.job.name, regression)

@@ -18,6 +18,7 @@ from lmray.errors import LmrayError
 from lmray.generate.batch_lines import RequestLine, make_output_line, read_lines
 from lmray.generate.shards import OutputRow, ShardStore
 from lmray.launcher.state import JobRecord, explain
+from lmray.result_details import BatchDetails
 from lmray.store.audit.usage import Usage, close_job_usage
 from lmray.store.runs.listing import remove_run
 from lmray.store.runs.storage import make_run_storage
@@ -91,7 +92,8 @@ def _generate(attempt: BatchAttempt, file: FileRecord, *, num_requests: int) -> 
 
     # The job's own message may name the server's paths and hosts.
     message = f"batch inference failed; an administrator finds the cause with `lmray jobs logs {record.submission_id}`"
-    has_responses = "answers" in result.get("details", {})  # a failed request goes to the error file, as at OpenAI
+    # A failed request goes to the error file, as at OpenAI.
+    has_responses = bool(BatchDetails.from_json(result.get("details")).answers)
     has_failed = result["status"] == "failed" and not has_responses
     error = BatchError(code="server_error", message=message) if has_failed else None
     attempt.update(lambda one: one.advance("finalizing", error=error) if one.may_generate else one)

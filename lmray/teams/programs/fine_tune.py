@@ -20,6 +20,7 @@ from lmray.config.places import cache_root
 from lmray.launcher.spawn import call_in_subprocess
 from lmray.launcher.state import JobRecord, explain
 from lmray.preflight import FindMachines
+from lmray.result_details import Details
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.audit.usage import Usage, close_job_usage
 from lmray.store.runs.storage import make_run_storage
@@ -81,7 +82,7 @@ def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _val
         error = JobError(code="training_failed", message=inputs.redact(result["error"]))
         attempt.update(lambda one: one.finish("failed", error.message, error=error))
     else:
-        warnings = [inputs.redact(warning) for warning in result.get("details", {}).get("warnings", ())]
+        warnings = [inputs.redact(warning) for warning in Details.from_json(result.get("details")).warnings]
         loads_best = validation.job["train"].get("load_best_model_at_end", False)
         _record_result(attempt, result, warnings, loads_best=loads_best)
 

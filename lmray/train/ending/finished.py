@@ -15,6 +15,7 @@ from lmray.errors import ArtifactError
 from lmray.job import TrainJob
 from lmray.models.chat import CALL_FILE
 from lmray.models.saved import is_saved_folder
+from lmray.result_details import TrainingDetails
 from lmray.store.metrics.events import read_events
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
@@ -174,7 +175,7 @@ def read_training_record(job: TrainJob, plan: TrainPlan, folder: Path) -> Traini
 def _derive_record(job: TrainJob, plan: TrainPlan, folder: Path, result: Mapping[str, Any]) -> TrainingRecord:
     """The record of a finished run that has no `trained.json`, from its result and its events."""
     metrics = result["metrics"]
-    details = result.get("details", {})
+    details = TrainingDetails.from_json(result.get("details"))
     monitor = LossMonitor()
     for event in read_events(folder / RunFolder.EVENTS):
         if event["step"] == metrics.get("train.best_step") and job.best_metric in event:
@@ -187,12 +188,12 @@ def _derive_record(job: TrainJob, plan: TrainPlan, folder: Path, result: Mapping
     saved_parameters = int(metrics.get("model.parameters", plan.model.parameters))
     return TrainingRecord(
         state=state.to_json(),
-        micro_batch=details.get("micro_batch", job.micro_batch_size),
+        micro_batch=details.micro_batch or job.micro_batch_size,
         parameters=saved_parameters if job.method.slices else plan.model.parameters,
         trainable_parameters=int(metrics.get("model.trainable_parameters", plan.model.trainable_parameters)),
         saved_parameters=saved_parameters,
-        peak_memory_bytes=details.get("peak_memory_bytes_by_worker") or [metrics.get("train.peak_memory_bytes", 0.0)],
-        warnings=details.get("warnings", ()),
+        peak_memory_bytes=details.peak_memory_bytes_by_worker or [metrics.get("train.peak_memory_bytes", 0.0)],
+        warnings=details.warnings,
         has_call=not result.get("artifact") or (folder / job.artifact_kind / CALL_FILE).is_file(),
     )
 

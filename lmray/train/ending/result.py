@@ -24,7 +24,7 @@ from lmray.evaluate.baseline_report import Baselines
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
 from lmray.evaluate.confidence import TaskScores, deltas_json, estimate_interval_from_sums, summarize_uncertainty
 from lmray.evaluate.error_ranking import RowValues, average_by_row, rank_rows, save_errors
-from lmray.evaluate.error_table import ERROR_SHEETS, ErrorTable
+from lmray.evaluate.error_table import ErrorTable
 from lmray.evaluate.evaluator import EvalData, TargetResult
 from lmray.evaluate.groups import save_group_scores
 from lmray.evaluate.headline import choose_headline_metric
@@ -278,7 +278,7 @@ def _save_result(
     error_sheets = save_validation_errors(run, evaluations, metrics)  # it may add a warning to the details
     details = _collect_details(run, evaluations, result_folder)
     if error_sheets:
-        details[ERROR_SHEETS] = error_sheets
+        details["error_sheets"] = error_sheets
     if run.ctx.has_report:
         details |= save_training_groups(run, evaluations, metrics)
         _add_validation_intervals(details, folder, metrics)

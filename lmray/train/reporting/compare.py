@@ -106,7 +106,7 @@ class RunComparison:
         return [name for name in self.metrics if is_score(name) and not self._is_comparable(name)]
 
     def _is_comparable(self, name: str) -> bool:
-        digests = [_get_score_digests(run).get(name) for run in self.runs if name in run.metrics]
+        digests = [run.details.score_digests.get(name) for run in self.runs if name in run.metrics]
         if None not in digests or len(digests) < 2:
             return len(set(digests)) == 1
 
@@ -358,10 +358,6 @@ def _completions_section(comparison: RunComparison) -> Iterator[str]:
     run = comparison.runs[0].folder
     for prompt, completions in common[:MAX_SHOWN_PROMPTS]:
         yield render_completions(prompt, zip(comparison.labels, completions, strict=True), run=run)
-
-
-def _get_score_digests(run: RunRecord) -> dict[str, str]:
-    return run.result.details.get("origin", {}).get("score_digests", {}) if run.result else {}
 
 
 def _format_cell(name: str, value: float | None) -> str:

@@ -157,7 +157,7 @@ def _oom_section(run: RunRecord) -> Iterator[str]:
     for entry in run.memory["history"]:
         yield render_paragraph(f"Out of memory {describe_oom(entry)}: {entry['found']}", "bad")
     if run.result:
-        size = run.result.details["micro_batch"]
+        size = run.details.micro_batch
         batch_size = run.plan.rows_per_step
         yield render_paragraph(f"Finished with micro-batch size {size}; the batch size stayed {batch_size}.")
 
@@ -169,7 +169,7 @@ def _headline_section(run: RunRecord) -> Iterator[str]:
     elif run.result is None:
         steps, _ = extract_series(run.events, name)
         yield from render_headline(name, run.metrics, tuned=f"at step {steps[-1]}")
-    elif run.result.details.get("is_frozen"):
+    elif run.details.is_frozen:
         yield render_cards([(f"{label_metric(name)}, frozen embedder", f"{run.metrics[name]:.4g}")], "lead")
         yield render_paragraph(FROZEN_NOTE)
     else:
@@ -180,15 +180,15 @@ def _headline_section(run: RunRecord) -> Iterator[str]:
 
 
 def _early_stop_section(run: RunRecord) -> Iterator[str]:
-    if run.result is not None and (early_stop := run.result.details.get("early_stop")):
+    if early_stop := run.details.early_stop:
         yield render_paragraph(f"The training stopped {early_stop.replace('`', '')}.")
 
 
 def _scored_base_section(run: RunRecord) -> Iterator[str]:
     """For a QLoRA adapter, the base model on which its scores were measured."""
-    if run.result is None or run.result.details.get("kind") != "adapter":
+    if run.details.kind != "adapter":
         return
-    origin = run.result.details.get("origin", {})
+    origin = run.details.origin
     quantization = origin.get("quantization")
     if quantization is None or not any(name.startswith("eval.") for name in run.metrics):
         return
@@ -312,11 +312,10 @@ def _format_range(counts: Sequence[int]) -> str:
 
 def _resources_section(run: RunRecord) -> Iterator[str]:
     metrics = run.metrics
-    details = run.result.details if run.result else {}
     times = [(label, metrics[name], human_seconds(metrics[name])) for name, label in TIMES.items() if name in metrics]
     rows = [
         (f"worker {rank}, peak memory", number_cell(human_bytes(peak)))
-        for rank, peak in enumerate(details.get("peak_memory_bytes_by_worker", ()))
+        for rank, peak in enumerate(run.details.peak_memory_bytes_by_worker)
     ]
     if "train.peak_gpu_memory_bytes" in metrics:
         rows.append(("worker 0, peak GPU memory", number_cell(human_bytes(metrics["train.peak_gpu_memory_bytes"]))))

@@ -14,6 +14,7 @@ from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.stored import load_stored_job
+from lmray.result_details import SweepDetails
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.artifacts.evaluations import Scores, is_score, make_digest
 from lmray.store.run_folder import RunFolder
@@ -82,7 +83,7 @@ def _find_run(store: Store, version: Artifact) -> Path | None:
         if result.get("artifact") != version.ref:
             continue
 
-        if best := result.get("details", {}).get("best"):
+        if best := SweepDetails.from_json(result.get("details")).best:
             place = f"{place}/trials/{best}"
         if store.stamp(f"{place}/{RunFolder.PLAN}") is not None:  # a pipeline may name the version too
             storage = make_run_storage(store, place)

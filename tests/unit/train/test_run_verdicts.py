@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from lmray.context import Result
-from lmray.evaluate.error_table import ERROR_SHEETS, ErrorRow, ErrorTable, save_error_table
+from lmray.evaluate.error_table import ErrorRow, ErrorTable, save_error_table
 from lmray.train.record import RunRecord
 from lmray.train.reporting.compare import RunComparison, write_comparison
 
@@ -27,7 +27,7 @@ def make_run(tmp_path):
         sheets = {"tuned": save_error_table(table, tmp_path / folder, "tuned")}
         origin = {"score_digests": {f"eval.{metric}": f"{first_row}+{len(rows)}"}}
         metrics = {f"eval.{metric}": sum(scores) / len(scores), "run.seconds": float(len(folder))}
-        result = Result("succeeded", folder, metrics=metrics, details={ERROR_SHEETS: sheets, "origin": origin})
+        result = Result("succeeded", folder, metrics=metrics, details={"error_sheets": sheets, "origin": origin})
         data = SimpleNamespace(digest="data", seen={"seen": seen})
         plan = SimpleNamespace(name=name or folder, model=SimpleNamespace(digest="m"), data=data, steps=9, fields={})
         job = {"kind": "train", "data": {"train": [{"source": "rows.csv", "mapping": {"choices": list(choices)}}]}}

@@ -23,6 +23,7 @@ from lmray.evaluate.metric_table import comparison_rows, format_metric
 from lmray.evaluate.program import evaluate
 from lmray.job import EvaluateJob
 from lmray.models.loading.load import load_model, load_tokenizer
+from lmray.result_details import EvaluationDetails
 from lmray.store.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
@@ -131,7 +132,7 @@ def test_base_and_tuned_scores_match_hand_computation_and_are_reported(place, ti
     page = (run_folder(job) / "comparison.html").read_text(encoding="utf-8")
     assert f"0.4 ± {tuned['lm_eval.saying.exact_match_stderr']:.2g}" in page and "standard error" in page
     assert "<td title" in page and "exact_match_stderr" not in page
-    _, rows = comparison_rows(result.details)
+    _, rows = comparison_rows(EvaluationDetails.from_json(result.details))
     assert [row[0] for row in rows] == [f"eval.{name}" for name in tuned if not name.endswith("_stderr")]
 
 
