@@ -32,7 +32,7 @@ ON_NODES_ONLY = {
     "lmray/on_ray/jobs/queue.py",
     "lmray/on_ray/private.py",
     "lmray/on_ray/serve/haproxy.py",
-    "lmray/scheduling/resources/torch_process.py",
+    "lmray/scheduling/resources/child.py",
 }
 """Modules that need Linux only in functions that run beside a job."""
 WITH_FALLBACK = {

@@ -2,31 +2,17 @@
 
 from __future__ import annotations
 
-import ctypes
-import gc
 import logging
 import operator
-import os
-import signal
-import subprocess
 import sys
-import traceback
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
-from multiprocessing import Pipe
-from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
-from lmray.errors import LmrayError, RemoteError
+from lmray.scheduling.resources.child import Child, open_child
 from lmray.store.storage import cache_use
-
-_BOOTSTRAP_CODE = (
-    "import sys; from multiprocessing.connection import Connection; link = Connection(int(sys.argv[1])); "
-    "sys.path[:] = link.recv(); from lmray.scheduling.resources.torch_process import answer_calls; answer_calls(link)"
-)
-_WHERE = "the process that prepares the model"
-_PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
 
 
 def hide_torch_from_transformers() -> None:
@@ -58,47 +44,16 @@ def open_torch_process() -> Iterator[Callable[..., Any]]:
         yield operator.call
         return
 
-    link, child_end = Pipe()
-    with child_end:  # closes the parent's copy, or the pipe would stay open after the child's exit
-        command = [sys.executable, "-c", _BOOTSTRAP_CODE, str(child_end.fileno())]
-        child = subprocess.Popen(command, pass_fds=[child_end.fileno()])
-    try:
-        link.send(sys.path)
-        yield partial(_call, link, child)
-    finally:
-        link.close()
-        child.kill()
-        child.wait()
+    with open_child("the process that prepares the model") as child:
+        yield partial(_call, child)
 
 
-def _call(link: Connection, child: subprocess.Popen[bytes], function: Callable[..., Any], *arguments: object) -> Any:
-    try:
-        link.send((function, arguments))
-        value, error, cache_entries = link.recv()
-    except (EOFError, OSError):
-        hint = "the log has its output; the kernel kills a process that runs out of memory, with status -9"
-        raise RemoteError(_WHERE, f"ended with status {child.wait()}", hint=hint) from None
-
+def _call(child: Child, function: Callable[..., Any], *arguments: object) -> Any:
+    value, cache_entries = child.call(_call_and_list_entries, function, arguments)
     for entry in cache_entries:  # `lmray gc` could remove them once the child has ended
         cache_use.mark_in_use(entry)
-    if error is not None:
-        raise error
     return value
 
 
-def answer_calls(link: Connection) -> None:
-    """Runs in the child: makes each call that arrives through `link`, and sends back the result or the error."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    os.set_inheritable(link.fileno(), False)
-    gc.set_threshold(100_000)  # most of its time goes to imports, which leave no garbage
-
-    with suppress(EOFError):
-        while True:
-            function, arguments = link.recv()
-            try:
-                link.send((function(*arguments), None, cache_use.list_own_entries()))
-            except LmrayError as error:
-                link.send((None, error, ()))
-            except Exception as error:  # unpickling this error could import torch in the parent
-                traceback.print_exc()
-                link.send((None, RemoteError(_WHERE, f"raised {type(error).__name__}: {error}"), ()))
+def _call_and_list_entries(function: Callable[..., Any], arguments: Sequence[object]) -> tuple[Any, Sequence[Path]]:
+    return function(*arguments), cache_use.list_own_entries()

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,8 +16,10 @@ from fastapi.responses import Response, StreamingResponse
 from lmray.common.logs import get_logger
 from lmray.config.endpoint import HttpLimits
 from lmray.config.places import cache_root
+from lmray.errors import LmrayError
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.models.saved import ADAPTER_CONFIG, BASE_NAME_KEY, BASE_SOURCE_FILE
+from lmray.scheduling.resources.child import open_child
 from lmray.serve.http.audit import audit
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.body import parse_body, read_body
@@ -27,7 +27,8 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.teams.console.team_routes import TeamRoutes, make_child_environment, parse_reader_options
 from lmray.teams.console.versions import JobRecords, find_version
 
-SHEET_PROGRAM = "lmray.teams.console.sheet"
+SHEET_READER = "lmray.teams.console.sheet:process_file"
+EXPORT_COMMAND = "lmray.cli.artifacts:export"
 ROLES = ("prompt", "context", "system")
 MAX_ANSWER_BYTES = 32 * 2**20
 CHUNK_BYTES = 2**20
@@ -82,21 +83,18 @@ class DownloadRoutes:
 
     async def _process(self, http: Request, id: str, **task: object) -> dict[str, Any]:
         options = {"reading": parse_reader_options(http.query_params), **task}
-        result = await self._team.read_in_child(http, id, SHEET_PROGRAM, options)
+        result = await self._team.read_in_child(http, id, SHEET_READER, options)
         if "error" in result:
             raise HttpError(400, error_body(result["error"], code="invalid_file"))
         return result
 
     def _export_in_child(self, ref: str, format: str, folder: Path, *, base: str, has_keys: bool) -> Path:
-        command = [sys.executable, "-m", "lmray", "artifacts", "export", ref, str(folder), f"--format={format}"]
-        command.append(f"--store={self._jobs.store.location}")
+        environment = make_child_environment()
         try:
-            environment = make_child_environment()
-            subprocess.run(
-                command, env=environment, capture_output=True, text=True, timeout=EXPORT_TIMEOUT_S, check=True
-            )
-        except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-            cause = error.stderr.strip()[-1000:] if isinstance(error.stderr, str) else "it took too long"
+            with open_child("its process", environment=environment, timeout_s=EXPORT_TIMEOUT_S, is_quiet=True) as child:
+                child.call(EXPORT_COMMAND, ref, folder, format=format, store=self._jobs.store.location)
+        except LmrayError as error:
+            cause = str(error)[-1000:]
             logger.warning("%s was not exported as %s: %s", ref, format, cause)
             cause = "an administrator finds the cause in the endpoint's log" if has_keys else cause  # it may name paths
             raise HttpError(409, error_body(f"the export failed: {cause}", code="export_failed")) from None

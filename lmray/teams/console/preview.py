@@ -1,4 +1,4 @@
-"""Prints a file's columns, first rows and likely column roles as JSON. Reads `[PATH, NAME, OPTIONS]` from stdin.
+"""Reads a file's columns, first rows and likely column roles.
 
 Runs in a child process of the gateway, because an uploaded file may take any amount of time and memory to parse.
 """
@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import json
 import resource
-import sys
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 
 from lmray.data.base import DataRow, Mapping
@@ -116,13 +116,10 @@ def _format_cell(value: object) -> str:
     return value if len(value) <= MAX_CELL_CHARS else f"{value[:MAX_CELL_CHARS]}…"
 
 
-def run_child(process: Callable[..., dict[str, Any]]) -> None:
-    path, name, options = json.load(sys.stdin)
+def read_within_memory(reader: str, path: Path, name: str, **options: Any) -> dict[str, Any]:
+    """Limits the memory of this process, and calls the function `reader`, named as `module:function`."""
+    read = resolve_name(reader)
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     if hard == resource.RLIM_INFINITY or hard > MAX_MEMORY_BYTES:
         resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, hard))
-    print(json.dumps(process(Path(path), name, **options)))
-
-
-if __name__ == "__main__":
-    run_child(preview_file)
+    return read(path, name, **options)

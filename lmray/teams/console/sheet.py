@@ -1,5 +1,5 @@
 """Reads the prompts of an uploaded table, or writes the table again with more columns. Runs in a child process of the
-gateway, as the preview does: reads `[PATH, NAME, OPTIONS]` from stdin, and prints JSON."""
+gateway, as the preview does."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
 from lmray.store.storage.sheets import format_csv
-from lmray.teams.console.preview import run_child
 
 MAX_ROWS = 5000
 MAX_CELL_CHARS = 32_767
@@ -101,7 +100,3 @@ def process_file(path: Path, name: str, reading: Mapping[str, Any], **task: Any)
     except DataError as error:
         return {"error": str(error)}
     return {}
-
-
-if __name__ == "__main__":
-    run_child(process_file)

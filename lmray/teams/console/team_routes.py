@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
-import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from html import escape
@@ -27,6 +24,7 @@ from lmray.evaluate.baseline_report import remove_next_run
 from lmray.inference.protocol.failures import HttpError, RequestError
 from lmray.job import ModelSpec
 from lmray.launcher.summary import read_stored_result, summarize
+from lmray.scheduling.resources.child import ChildTimeoutError, open_child
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.serve.http.audit import get_actor
 from lmray.serve.http.auth import get_auth
@@ -43,7 +41,8 @@ from lmray.teams.fine_tuning.record import FineTuningRecord, Validation
 from lmray.teams.fine_tuning.request import DataOptions
 from lmray.teams.service import Teams
 
-PREVIEW_PROGRAM = "lmray.teams.console.preview"
+READ_WITHIN_MEMORY = "lmray.teams.console.preview:read_within_memory"
+PREVIEW_READER = "lmray.teams.console.preview:preview_file"
 PREVIEW_TIMEOUT_S = 60.0
 MAX_PREVIEWS = 2
 """Child processes that read files at the same time."""
@@ -88,15 +87,15 @@ class TeamRoutes:
 
     async def preview_file(self, http: Request, id: str) -> dict[str, Any]:
         self._teams.authorize(http)
-        return await self.read_in_child(http, id, PREVIEW_PROGRAM, parse_reader_options(http.query_params))
+        return await self.read_in_child(http, id, PREVIEW_READER, parse_reader_options(http.query_params))
 
-    async def read_in_child(self, http: Request, id: str, program: str, options: Mapping[str, Any]) -> dict[str, Any]:
-        """What the module `program` prints for the team's file `id`."""
+    async def read_in_child(self, http: Request, id: str, reader: str, options: Mapping[str, Any]) -> dict[str, Any]:
+        """What the function `reader` returns for the team's file `id`."""
         team, _ = self._teams.authorize(http)
         file = await self._teams.call(self._teams.files.get, team, id)
         path = await self._teams.call(self._teams.files.localize, file)
         async with self._previews:
-            return await asyncio.to_thread(_run_child, program, path, file.filename, options)
+            return await asyncio.to_thread(_run_child, reader, path, file.filename, options)
 
     async def run_preflight(self, http: Request) -> dict[str, Any]:
         """Checks the body of a request to create a job. A client that leaves ends the check."""
@@ -211,22 +210,18 @@ def parse_reader_options(query: Mapping[str, str]) -> dict[str, Any]:
 def make_child_environment() -> dict[str, str]:
     """The environment of a child process, which gets one thread: a pool for every core would count toward the child's
     memory limit, and slow the gateway."""
-    return os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1"}
+    return os.environ | {"OMP_NUM_THREADS": "1"}
 
 
-def _run_child(program: str, path: Path, name: str, options: Mapping[str, Any]) -> dict[str, Any]:
-    """The result of `program`, or an `error` if it exceeds its time or its memory."""
-    arguments = json.dumps([str(path), name, options]).encode()
+def _run_child(reader: str, path: Path, name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """The result of `reader`, or an `error` if it exceeds its time or its memory."""
     environment = make_child_environment()
     try:
-        command = [sys.executable, "-m", program]
-        child = subprocess.run(
-            command, input=arguments, env=environment, capture_output=True, timeout=PREVIEW_TIMEOUT_S, check=False
-        )
-        return json.loads(child.stdout)
-    except subprocess.TimeoutExpired:
+        with open_child("the reader", environment=environment, timeout_s=PREVIEW_TIMEOUT_S, is_quiet=True) as child:
+            return child.call(READ_WITHIN_MEMORY, reader, path, name, **options)
+    except ChildTimeoutError:
         problem = f"its rows were not read within {PREVIEW_TIMEOUT_S:g} s"
-    except ValueError:
+    except LmrayError:  # its text may have the server's paths
         problem = "its reader failed, or needs too much memory"
     return {"error": f"{name}: {problem}\n  hint: save it as CSV UTF-8 or JSONL", "sheets": []}
 

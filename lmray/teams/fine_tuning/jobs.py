@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
-import sys
 import tempfile
-from asyncio.subprocess import PIPE
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
 
+from lmray.common.logs import get_logger
 from lmray.config.places import DATA_CACHE_VARIABLE
-from lmray.errors import ArtifactError, CheckpointError, RemoteError, did_you_mean
+from lmray.errors import ArtifactError, CheckpointError, LmrayError, RemoteError, did_you_mean
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.models.chat import match_eos_template
 from lmray.models.saved import SavedBase
+from lmray.scheduling.resources.child import open_child
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import sha256_json
@@ -26,8 +24,9 @@ from lmray.teams.fine_tuning.record import FineTuningRecord, Validation
 from lmray.teams.fine_tuning.request import parse_fine_tuning_request
 from lmray.teams.service import Teams
 
-CHECK_PROGRAM = "lmray.cli.team_jobs.validate"
+VALIDATE = "lmray.teams.programs.validate:validate_here"
 CHECK_TIMEOUT_S = 600.0
+logger = get_logger(__name__)
 
 
 class FineTuningJobs:
@@ -145,24 +144,19 @@ class FineTuningJobs:
         one at a time, with the teams taking turns. Raises like `make_record`,
         and RemoteError if the child fails."""
         record = await self._teams.call(self.make_record, team, body, may_use=may_use)
-        command = (sys.executable, "-m", CHECK_PROGRAM, self._teams.store.location, self._teams.endpoint)
-        variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-        async with self._team_locks[team], self._check_lock, AsyncExitStack() as stack:
-            cache = tempfile.TemporaryDirectory(prefix="lmray-check-", ignore_cleanup_errors=True)
-            variables[DATA_CACHE_VARIABLE] = stack.enter_context(cache)
-            child = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, env=variables)
-            try:
-                output, _ = await asyncio.wait_for(
-                    child.communicate(record.model_dump_json().encode()), CHECK_TIMEOUT_S
-                )
-            except TimeoutError:
-                raise RemoteError("check", f"the check took longer than {CHECK_TIMEOUT_S:g} s") from None
-            finally:
-                with suppress(ProcessLookupError):
-                    child.send_signal(signal.SIGKILL)
-        if child.returncode:
-            raise RemoteError("check", f"the check ended with status {child.returncode}; it may lack memory")
-        return Validation.model_validate_json(output.splitlines()[-1])
+        arguments = (record, self._teams.store.location, self._teams.endpoint)
+        async with self._team_locks[team], self._check_lock:
+            with tempfile.TemporaryDirectory(prefix="lmray-check-", ignore_cleanup_errors=True) as cache:
+                environment = os.environ | {DATA_CACHE_VARIABLE: cache}
+                with open_child("the check", environment=environment, timeout_s=CHECK_TIMEOUT_S) as child:
+                    # The child's own limit is lower, so that the client learns which limit was exceeded.
+                    try:
+                        text = await asyncio.to_thread(child.call, VALIDATE, *arguments, 0.9 * CHECK_TIMEOUT_S)
+                    except LmrayError as error:
+                        logger.warning("the check of a job has failed: %s", error)  # it may name the server's paths
+                        found = "has failed, or has run out of time or memory"
+                        raise RemoteError("the check", found, hint="the endpoint's log has the cause") from None
+        return Validation.model_validate_json(text)
 
 
 def _cancel(record: FineTuningRecord) -> FineTuningRecord:

@@ -45,6 +45,11 @@ POLL_S = 0.25
 GRACE_S = 60.0
 
 
+def validate_here(record: FineTuningRecord, location: str, endpoint: str, timeout_s: float) -> str:
+    """`validate` for this machine, as JSON, so that a gateway reads it without the libraries of a training."""
+    return validate(record, location, endpoint, cluster=None, timeout_s=timeout_s).model_dump_json()
+
+
 def validate(
     record: FineTuningRecord, location: str, endpoint: str, cluster: FindMachines | None, timeout_s: float | None = None
 ) -> Validation:

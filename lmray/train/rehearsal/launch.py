@@ -7,16 +7,12 @@ however it ends, the caller is as it was.
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 import tempfile
-from pathlib import Path
-
-from pydantic import TypeAdapter
 
 from lmray.common.logs import get_logger
-from lmray.errors import ConfigError
+from lmray.errors import ConfigError, LmrayError
 from lmray.job import TrainJob
+from lmray.scheduling.resources.child import open_child
 from lmray.scheduling.resources.hardware import freeze_gc
 from lmray.train.planning.data_facts import count_sequences
 from lmray.train.planning.prepare import PreparedTraining
@@ -74,25 +70,23 @@ def is_long(job: TrainJob, prepared: PreparedTraining) -> bool:
 def _run_in_child(rehearsal: Rehearsal) -> Verdict:
     try:
         with tempfile.TemporaryDirectory(prefix="lmray-rehearsal-", ignore_cleanup_errors=True) as scratch:
-            answer = Path(scratch, "verdict")
-            command = [sys.executable, "-m", __name__, str(answer)]
-            request = TypeAdapter(Rehearsal).dump_json(rehearsal)
-            env = _make_environment(scratch)
-            subprocess.run(command, input=request, env=env, capture_output=True, timeout=TIMEOUT_S, check=True)
-            return TypeAdapter(Verdict).validate_json(answer.read_bytes())
-    except subprocess.TimeoutExpired:
-        return Verdict("inconclusive", f"it took more than {TIMEOUT_S} s")
-    except subprocess.CalledProcessError as error:
-        return Verdict("inconclusive", f"its process ended with status {error.returncode}")
+            environment = _make_environment(scratch)
+            with open_child("its process", environment=environment, timeout_s=TIMEOUT_S, is_quiet=True) as child:
+                return child.call(_rehearse_here, rehearsal)
+    except LmrayError as error:
+        return Verdict("inconclusive", f"{error.where} {error.found}")
     except OSError as error:
         return Verdict("inconclusive", str(error))
+
+
+def _rehearse_here(rehearsal: Rehearsal) -> Verdict:
+    freeze_gc()
+    return reach_verdict(rehearsal)
 
 
 def _make_environment(scratch: str) -> dict[str, str]:
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("LMRAY_")}
     return inherited | {
-        "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)),
-        "PYTHONSAFEPATH": "1",  # a user's `datasets.py` in the working directory must not replace the library
         "CUDA_VISIBLE_DEVICES": "",
         "OMP_NUM_THREADS": "1",
         "HF_HUB_OFFLINE": "1",
@@ -101,9 +95,3 @@ def _make_environment(scratch: str) -> dict[str, str]:
         "LMRAY_STORE": f"{scratch}/store",
         "TMPDIR": scratch,
     }
-
-
-if __name__ == "__main__":
-    freeze_gc()
-    requested = TypeAdapter(Rehearsal).validate_json(sys.stdin.buffer.read())
-    Path(sys.argv[1]).write_bytes(TypeAdapter(Verdict).dump_json(reach_verdict(requested)))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import os
-import sys
 from contextlib import contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
@@ -47,7 +46,7 @@ REQUEST = Request("r", (5, 6, 7), SamplingParams(6), adapter="a")
 @contextmanager
 def open_child():
     """`open_torch_process` as a process without torch has it."""
-    without_torch = SimpleNamespace(modules={}, executable=sys.executable, path=sys.path)
+    without_torch = SimpleNamespace(modules={})
     with mock.patch.object(torch_process, "sys", without_torch), torch_process.open_torch_process() as call:
         yield call
 

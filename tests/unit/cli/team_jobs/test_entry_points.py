@@ -8,16 +8,15 @@ import sys
 
 import pytest
 
-from lmray.cli.team_jobs import batch, fine_tune, validate
+from lmray.cli.team_jobs import batch, fine_tune
 from lmray.on_ray.jobs.local_stop import PROGRAMS
 from lmray.teams import batch_record
-from lmray.teams.fine_tuning import jobs, record
+from lmray.teams.fine_tuning import record
 
 
 def test_jobs_are_submitted_under_the_names_that_a_local_ray_stops():
     assert record.PROGRAM == f"{PROGRAMS}fine_tune" == fine_tune.__name__
     assert batch_record.PROGRAM == f"{PROGRAMS}batch" == batch.__name__
-    assert validate.__name__ == jobs.CHECK_PROGRAM
 
 
 @pytest.mark.integration

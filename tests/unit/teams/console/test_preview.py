@@ -97,20 +97,16 @@ def test_an_unreadable_file_is_named_without_its_path(tmp_path, suffix, problem)
 
 def test_the_child_reads_parquet_within_its_limits(tmp_path):
     pq.write_table(pa.table({"question": ["a"], "answer": ["b"], "blob": [b"1"]}), path := tmp_path / "a.parquet")
-    assert team_routes._run_child(team_routes.PREVIEW_PROGRAM, path, "mine", {})["rows"] == [["a", "b", '"…"']]
+    assert team_routes._run_child(team_routes.PREVIEW_READER, path, "mine", {})["rows"] == [["a", "b", '"…"']]
 
 
 def test_a_reader_that_hangs_or_dies_gives_an_error(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "dies.py").write_text("raise MemoryError")
     (tmp_path / "hangs.py").write_text("import signal; signal.pause()")
-    monkeypatch.setattr(team_routes, "PREVIEW_PROGRAM", "dies")
-    assert (
-        "mine: its reader failed" in team_routes._run_child(team_routes.PREVIEW_PROGRAM, tmp_path, "mine", {})["error"]
-    )
-    monkeypatch.setattr(team_routes, "PREVIEW_PROGRAM", "hangs")
+    assert "mine: its reader failed" in team_routes._run_child("dies:read", tmp_path, "mine", {})["error"]
     monkeypatch.setattr(team_routes, "PREVIEW_TIMEOUT_S", 0.01)
-    assert "within 0.01 s" in team_routes._run_child(team_routes.PREVIEW_PROGRAM, tmp_path, "mine", {})["error"]
+    assert "within 0.01 s" in team_routes._run_child("hangs:read", tmp_path, "mine", {})["error"]
 
 
 def test_several_inputs_are_shown_and_answered_as_they_are_trained(tmp_path):
