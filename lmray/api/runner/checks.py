@@ -10,6 +10,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from lmray.api.runner.kinds import JOB_KINDS, open_data_pool
 from lmray.common.units import human_bytes, human_seconds
 from lmray.errors import ArtifactError, DataError, LmrayError, RunChangedError
 from lmray.on_ray.preflight import find_cluster_machines, plan_cluster_endpoint
@@ -52,7 +53,6 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         examples: How many training examples the report shows.
         full: Prepare all of large training data, instead of a sample.
     """
-    from lmray.api.runner.kinds import open_data_pool
     from lmray.data.caching.parallel import use_pool
     from lmray.data.sources.sampling import sample_large_data
     from lmray.on_ray.capacity.auto_gpus import resolve_auto_gpus
@@ -67,7 +67,7 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         name_owner_in_refusals(job),
     ):
         job, report = _check_resumed_or_next(job, cluster=cluster, examples=examples)
-        if job.kind != "serve":  # an endpoint has no run
+        if JOB_KINDS[job.kind].has_run:
             check_same_kind(job, job.kind)
     report.lines += [*job.choices.lines, *check_engines(job, cluster=cluster)]
     return report
@@ -81,13 +81,13 @@ def _check_resumed_or_next(job: Job, *, cluster: bool, examples: int) -> tuple[J
     try:
         with detect_unsuited_values(job):
             resumed = _resume_or_list_problems(job, cluster=cluster)
-            return resumed, CHECKS[job.kind](resumed, cluster=cluster, examples=examples)
+            return resumed, JOB_KINDS[job.kind].load_check()(resumed, cluster=cluster, examples=examples)
     except RunChangedError as change:
         lines = plan_next_version(job, change)
         reason = f"{change.where} {change.found}"
 
     chosen = choose_values(job)
-    report = CHECKS[job.kind](chosen, cluster=cluster, examples=examples, is_new=True)
+    report = JOB_KINDS[job.kind].load_check()(chosen, cluster=cluster, examples=examples, is_new=True)
     report.lines[:0] = lines
     report.value["retrain"] = reason
     return chosen, report
@@ -100,7 +100,7 @@ def _resume_or_list_problems(job: Job, *, cluster: bool) -> Job:
     try:
         return resume_job(job)
     except (ArtifactError, DataError):
-        CHECKS[job.kind](choose_rows(job), cluster=cluster, examples=0)
+        JOB_KINDS[job.kind].load_check()(choose_rows(job), cluster=cluster, examples=0)
         raise
 
 
@@ -573,7 +573,7 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
 
     try:
         completed = resume_job(job)
-        report = CHECKS[job.kind](completed, cluster=cluster, examples=0)
+        report = JOB_KINDS[job.kind].load_check()(completed, cluster=cluster, examples=0)
         report.lines += completed.choices.lines
         return report
     except LmrayError as error:
@@ -639,15 +639,3 @@ def _estimate_generation(
     memory = {"dtype": dtype, "memory_bytes": parts | {"total": total}, "worker_memory_bytes": available}
     memory |= {"workers": workers, "machines": [asdict(machine) for machine in machines], "warnings": warnings}
     return memory, lines
-
-
-CHECKS = {
-    "train": check_train,
-    "sweep": check_sweep,
-    "federate": check_federate,
-    "evaluate": check_evaluate,
-    "serve": check_serve,
-    "generate": check_generate,
-    "synthesize": check_synthesize,
-    "pipeline": check_pipeline,
-}

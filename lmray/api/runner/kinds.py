@@ -1,4 +1,4 @@
-"""The table of job kinds, with each kind's launchers and output folders. The job's class says what resources it needs.
+"""The table of job kinds, with each kind's check, launchers and output folders. The job's class says what resources it needs.
 
 Entries import on demand: the supervisor reads this table, and a single-worker run never imports Ray.
 """
@@ -17,14 +17,15 @@ if TYPE_CHECKING:
 
     from lmray.data.caching.parallel import Pool
     from lmray.job import BatchJob, Job, PipelineJob
+    from lmray.preflight import CheckReport
     from lmray.store.runs.storage import RunStorage
 
 Launcher = Callable[..., Any]
 """Runs a job to completion and returns its `Result`."""
 
 
-def _lazy(name: str) -> Callable[[], Launcher]:
-    """Imports the launcher `module:function` when it is called."""
+def _lazy(name: str) -> Callable[[], Callable[..., Any]]:
+    """Imports the function `module:function` when it is called."""
     return partial(resolve_name, name)
 
 
@@ -67,6 +68,8 @@ def _list_pipeline_outputs(job: PipelineJob) -> list[RunStorage | Path]:
 class JobKind(NamedTuple):
     """A row of the table."""
 
+    load_check: Callable[[], Callable[..., CheckReport]]
+    """The kind's part of `lmray check`."""
     load_ray_launcher: Callable[[], Launcher]
     load_local_launcher: Callable[[], Launcher] | None = None
     """None for a kind that cannot run in a single process."""
@@ -75,24 +78,53 @@ class JobKind(NamedTuple):
     staged or served model needs one of them where it is."""
     runs_jobs: bool = False
     """Whether the kind's launcher gets `lmray.run` as the argument `run`."""
+    has_run: bool = True
+    """False for a kind that runs until it is stopped, has no folder, and whose launcher gets `reload_job`."""
+    has_remote_weights: bool = False
+    """Whether the weights of a result may be only in the bucket, since another machine has saved them."""
 
 
-_BATCH_INFERENCE = JobKind(
-    _lazy("lmray.on_ray.programs.generate:generate"),
-    _lazy("lmray.launcher.local.generate:generate"),
-    _list_generate_outputs,
-)
 JOB_KINDS = {
-    "train": JobKind(_lazy("lmray.on_ray.train.driver:train"), _lazy("lmray.launcher.local.train:train")),
-    "evaluate": JobKind(
-        _lazy("lmray.on_ray.programs.evaluate:evaluate"), _lazy("lmray.launcher.local.evaluate:evaluate")
+    "train": JobKind(
+        _lazy("lmray.api.runner.checks:check_train"),
+        _lazy("lmray.on_ray.train.driver:train"),
+        _lazy("lmray.launcher.local.train:train"),
+        has_remote_weights=True,
     ),
-    "generate": _BATCH_INFERENCE,
-    "synthesize": _BATCH_INFERENCE,
-    "sweep": JobKind(_lazy("lmray.on_ray.tune.driver:sweep")),
-    "serve": JobKind(_lazy("lmray.on_ray.serve.driver:serve")),
-    "federate": JobKind(_lazy("lmray.on_ray.programs.federate:federate")),
+    "evaluate": JobKind(
+        _lazy("lmray.api.runner.checks:check_evaluate"),
+        _lazy("lmray.on_ray.programs.evaluate:evaluate"),
+        _lazy("lmray.launcher.local.evaluate:evaluate"),
+    ),
+    "generate": JobKind(
+        _lazy("lmray.api.runner.checks:check_generate"),
+        _lazy("lmray.on_ray.programs.generate:generate"),
+        _lazy("lmray.launcher.local.generate:generate"),
+        _list_generate_outputs,
+    ),
+    "synthesize": JobKind(
+        _lazy("lmray.api.runner.checks:check_synthesize"),
+        _lazy("lmray.on_ray.programs.generate:generate"),
+        _lazy("lmray.launcher.local.generate:generate"),
+        _list_generate_outputs,
+    ),
+    "sweep": JobKind(
+        _lazy("lmray.api.runner.checks:check_sweep"),
+        _lazy("lmray.on_ray.tune.driver:sweep"),
+    ),
+    "serve": JobKind(
+        _lazy("lmray.api.runner.checks:check_serve"),
+        _lazy("lmray.on_ray.serve.driver:serve"),
+        has_run=False,
+    ),
+    "federate": JobKind(
+        _lazy("lmray.api.runner.checks:check_federate"),
+        _lazy("lmray.on_ray.programs.federate:federate"),
+    ),
     "pipeline": JobKind(
-        _lazy("lmray.on_ray.programs.pipeline:pipeline"), list_outputs=_list_pipeline_outputs, runs_jobs=True
+        _lazy("lmray.api.runner.checks:check_pipeline"),
+        _lazy("lmray.on_ray.programs.pipeline:pipeline"),
+        list_outputs=_list_pipeline_outputs,
+        runs_jobs=True,
     ),
 }

@@ -79,7 +79,7 @@ def run(
         job = _resolve_hardware(job)
         report_job(job, report)
 
-        if job.kind == "serve":
+        if not JOB_KINDS[job.kind].has_run:
             launch = load_launcher(job)
             reload_job = reload_job or (lambda: job)
             result = launch(job, reload_job=reload_job)
@@ -99,7 +99,7 @@ def run(
 
         report(Returned(result.to_json()))
 
-    if download and job.kind == "train":
+    if download and JOB_KINDS[job.kind].has_remote_weights:
         _download_weights(job, result)
     return result
 

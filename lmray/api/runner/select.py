@@ -6,14 +6,14 @@ import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from lmray.api.runner.kinds import JOB_KINDS, Launcher
 from lmray.launcher.spawn import can_pickle
 from lmray.on_ray.connection.compatibility import check_installed_ray
 
 if TYPE_CHECKING:
-    from lmray.job import Job
+    from lmray.job import BatchJob, EvaluateJob, Job, TrainJob
 
 DEVICES = Path("/dev")
 """Holds a device file for every GPU."""
@@ -31,12 +31,10 @@ def load_launcher(job: Job) -> Launcher:
 
 def can_run_locally(job: Job) -> bool:
     """Whether `job` can run without Ray."""
-    from lmray.job import BatchJob, EvaluateJob, TrainJob  # a supervisor must not load the job classes
-
-    if not isinstance(job, TrainJob | EvaluateJob | BatchJob):
+    if JOB_KINDS[job.kind].load_local_launcher is None:
         return False
 
-    resources = job.resources
+    resources = cast("BatchJob | EvaluateJob | TrainJob", job).resources
     needs_ray = resources.rollout_workers > 0 or resources.selects_nodes
     return _is_local(job.kind, resources.workers.max, needs_ray) and can_pickle(job)
 
