@@ -96,6 +96,8 @@ class DatasetSplits:
     """Empty unless the rows are a sample. For each `source`: its `rows`, those `sampled`, and its `files`."""
     fingerprints: np.ndarray = field(default_factory=NO_FINGERPRINTS.copy, compare=False, repr=False)
     """The distinct fingerprints of the turns in `train`; see `lmray.data.splitting.fingerprints`."""
+    source_rows: Mapping[str, int] = field(default_factory=dict)
+    """The rows of each source, by which a changed job says what has grown."""
 
     @property
     def digest(self) -> str:
@@ -166,7 +168,10 @@ def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
     accounting = metadata["read"], metadata["dropped"], metadata["findings"], metadata["samples"]
     formats = tuple(metadata["formats"])
     fingerprints = splits["fingerprints"].view(np.uint64)
-    return DatasetSplits(train, validation, formats, mixture, summary, skipped_rows, *accounting, fingerprints)
+    source_rows = metadata["source_rows"]
+    return DatasetSplits(
+        train, validation, formats, mixture, summary, skipped_rows, *accounting, fingerprints, source_rows
+    )
 
 
 class _DatasetReader:
@@ -420,7 +425,11 @@ class _DatasetReader:
             findings["without_input"] = [store.locations[index] for index in self.mapper.without_input[:MAX_LISTED]]
         if self.promptless:
             findings["promptless"] = self.promptless
-        return {"read": read, "dropped": dropped, "findings": findings}
+
+        source_rows = Counter[str]()  # a folder with splits is a source of both parts
+        for name, stats in zip(names, counts, strict=True):
+            source_rows[name] += stats.accepted - stats.redundant.total()
+        return {"read": read, "dropped": dropped, "findings": findings, "source_rows": dict(source_rows)}
 
     def _split(
         self, counts: Sequence[SourceStats], open_store: Callable[[], ExampleStore]

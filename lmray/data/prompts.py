@@ -73,6 +73,7 @@ class PromptDataset(LazySequence[PromptRow]):
         """The input of `lmray.data.chat.template.add_template_shims`."""
         self.formats: tuple[str, ...] = tuple(metadata["formats"])
         """One line per source, for the plan."""
+        self.source_rows: dict[str, int] = metadata["source_rows"]
         self.adapters: dict[str, str] = metadata["adapters"]
         """Adapter name -> location of the first row that names it."""
         self.longest_reference: str = metadata["longest_reference"]
@@ -114,6 +115,7 @@ class _PromptReader:
         self.has_chats = False
         self.features = set[str]()
         self.adapters = dict[str, str]()
+        self.source_rows = dict[str, int]()
         self.longest_reference = ""
 
     def make(self, folder: Path) -> dict[str, Any]:
@@ -122,6 +124,7 @@ class _PromptReader:
             formats = [self._read_source(*source) for source in zip(self.spec.sources, self.opened, strict=True)]
         save_arrays({"starts": np.array(self.starts, dtype=np.int64)}, folder / OFFSETS_FILE)
         metadata = {"digest": self.digest.hexdigest(), "has_chats": self.has_chats, "held": sorted(self.features)}
+        metadata["source_rows"] = self.source_rows
         metadata["longest_reference"] = self.longest_reference
         if self.image_files is not None:
             self.image_files.save(folder)
@@ -169,6 +172,7 @@ class _PromptReader:
                 raise make_all_unusable_error(source.source, unusable)
             found = f"has no row that the mapping `{mapping.name}` accepts"
             raise DataError(where, found, hint="check whether the rows are blank")
+        self.source_rows[source.source] = self.source_rows.get(source.source, 0) + count
 
         left_out = [f"{unusable.total()} more left out ({describe_counts(unusable)})"] if unusable else []
         empty = [f"{num_empty} of them with an empty prompt"] if num_empty else []

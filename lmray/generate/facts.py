@@ -63,6 +63,7 @@ class DataFacts:
     rows: int
     formats: Sequence[str]
     """The lines that the plan prints about the input."""
+    source_rows: Mapping[str, int] | None = None
     sampling_defaults: SamplingDefaults | None = None
     """For a job with `requests`: the model's values for the sampling parameters that a request omits."""
     synthesis: SynthesisFacts | None = None

@@ -316,7 +316,9 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     }
     digests = {text: adapter.digest for text, adapter in adapters.items()}
     prompts = prepared.prompts
-    data = DataFacts(digest=prompts.digest, rows=len(prompts), formats=list(prompts.formats))
+    data = DataFacts(
+        digest=prompts.digest, rows=len(prompts), formats=list(prompts.formats), source_rows=prompts.source_rows
+    )
     if isinstance(job, SynthesizeJob) and isinstance(prompts, TeacherPrompts):
         data = replace(data, synthesis=prompts.summarize(job))
     if prepared.sampling_defaults:
@@ -356,6 +358,7 @@ def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePla
         digest=prompts.digest,
         rows=len(prompts),
         formats=list(prompts.formats),
+        source_rows=prompts.source_rows,
         synthesis=replace(prompts.summarize(job), host=job.server.host),
     )
     run_key = sha256_json([fields, model.digest, prompts.digest, {}])

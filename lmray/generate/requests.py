@@ -32,6 +32,7 @@ class RequestFile:
         self._lines = [replace(line, body=None) for line in lines]
         self.digest = sha256_file(self._path)
         self.adapters = dict[str, str]()
+        self.source_rows = {spec.source: len(self)}
         self.has_chats = spec.endpoint in ("/v1/chat/completions", "/v1/responses")
         num_bad = sum(line.error is not None for line in self._lines)
         self.formats = (f"{spec.source}: {len(self)} requests to {spec.endpoint}, {num_bad} of them malformed",)

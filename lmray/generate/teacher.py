@@ -48,9 +48,9 @@ class TeacherPrompts(LazySequence[PromptRow]):
     def __init__(self, job: SynthesizeJob, *, asks_for_json: bool = False):
         _check_rewards(job)
         job = choose_for_prompts(job).apply(job)
-        self.train, self.held_out, lines = _read_real_data(job)
+        self.train, self.held_out, lines, source_rows = _read_real_data(job)
         ids = frozenset(hash_prompt(example, None) for example in self.held_out)
-        data = RecipeInput(self.train, ids, job.data.bad_rows, job.sampling.seed, lines)
+        data = RecipeInput(self.train, ids, job.data.bad_rows, job.sampling.seed, lines, source_rows=source_rows)
         requests = job.recipe.make_requests(data)
         self.asks_for_json = asks_for_json
         self._writes_prompts = job.recipe.needs_examples
@@ -63,6 +63,7 @@ class TeacherPrompts(LazySequence[PromptRow]):
             found = f"`{job.recipe.name}` has nothing to work on; skipped: {'; '.join(describe_skipped(data.skipped))}"
             raise DataError("recipe", found, allowed="text-only conversations whose prompts are not held out")
         self.formats = tuple(data.lines)
+        self.source_rows = data.source_rows
         self.skipped = data.skipped
         self.adapters = dict[str, str]()
         prompts = [request.prompt for request in self.requests]
@@ -153,20 +154,22 @@ def describe_skipped(skipped: Mapping[str, Sequence[str]]) -> list[str]:
     ]
 
 
-def _read_real_data(job: SynthesizeJob) -> tuple[Sequence[Example], Sequence[Example], list[str]]:
-    """The distinct training rows, the validation rows, and the plan's lines. Images are read, so that no row that has
-    one passes for text."""
+def _read_real_data(job: SynthesizeJob) -> tuple[Sequence[Example], Sequence[Example], list[str], dict[str, int]]:
+    """The distinct training rows, the validation rows, the plan's lines, and the rows of each source. Images are read,
+    so that no row that has one passes for text."""
     data = job.data
     sources = data.train or (data.eval.sources if data.eval is not None else ())
     if not sources:
-        return (), (), []
+        return (), (), [], {}
     splits = read_examples(DataSpec(train=sources, eval=data.eval, bad_rows=data.bad_rows), takes_images=True)
     lines = list(splits.formats if data.train else splits.formats[len(sources) :])
     lines += [str(splits.skipped_rows)] if splits.skipped_rows else []
-    if data.train:
-        for source, columns in splits.findings["unused_columns"].items():
-            lines.append(f"{source}: the teacher does not see the column(s) {', '.join(columns)}")
-    return deduplicate(splits.train)[0] if data.train else (), splits.eval, lines
+    if not data.train:  # the validation sources were read as both parts
+        return (), splits.eval, lines, {}
+
+    for source, columns in splits.findings["unused_columns"].items():
+        lines.append(f"{source}: the teacher does not see the column(s) {', '.join(columns)}")
+    return deduplicate(splits.train)[0], splits.eval, lines, dict(splits.source_rows)
 
 
 def _check_rewards(job: SynthesizeJob) -> None:

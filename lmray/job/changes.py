@@ -18,6 +18,7 @@ from lmray.errors import RunChangedError, RunConflictError
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
+from lmray.store.upgrade.plans import read_source_rows
 
 SOURCES = ("*.source",)
 """The fields that hold the location of content which is compared by its digest."""
@@ -158,14 +159,14 @@ def check_same_plan(
 def _describe_data(stored: Mapping[str, Any], current: Mapping[str, Any], settings: Sequence[str]) -> list[str]:
     if stored["digest"] == current["digest"]:
         return []
-    formats = current.get("formats", ())
-    if changes := describe_rows(stored.get("formats", ()), formats):
+    source_rows = current.get("source_rows", {})
+    if changes := describe_rows(read_source_rows(stored), source_rows):
         return changes
 
     # The digest also covers how the rows are mapped, split and tokenized, so a setting may explain it.
     if any(change.startswith(DIGESTED_PARTS) for change in settings):
         return []
-    return [describe_edit(formats)]
+    return [describe_edit(source_rows)]
 
 
 def _suggest_further_training(name: str, folder: Path) -> str | None:

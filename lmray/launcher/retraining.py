@@ -20,6 +20,7 @@ from lmray.store.runs.owner import read_owners
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import open_store
+from lmray.store.upgrade.plans import read_source_rows
 from lmray.train.choices import choose_values, resume_job
 
 RETRAINED_KINDS = ("train", "sweep", "federate")
@@ -74,7 +75,7 @@ def _list_changes_if_unsuited(job: TrainJob) -> list[str]:
     changes = [f"{key} changed" for key in list_changes(stored.values, resumed) if key.startswith(PREPARED_SECTIONS)]
     if not examples.samples:
         plan = read_json(folder / RunFolder.PLAN, hint=RESTART_HINT)
-        changes += describe_rows(plan["data"].get("formats", ()), examples.formats)
+        changes += describe_rows(read_source_rows(plan["data"]), examples.source_rows)
     if not changes and isinstance(unsuited, DataError):  # a row was edited, and may have outgrown `max_length`
         changes.append(f"{unsuited.where} {unsuited.found}")
     return changes

@@ -27,6 +27,7 @@ from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import run_folder
+from lmray.store.upgrade.plans import read_source_rows
 from lmray.sweep.record import Trial
 from lmray.sweep.trial_jobs import make_trial_job, produces_any, resolve_trial_job
 from lmray.train.planning.prepare import UNKNOWN, prepare_training
@@ -89,8 +90,8 @@ def check_same_inputs(sweep: SweepJob, job: TrainJob, run: Path) -> None:
 
     changed = [f"{part} digest" for part, digest in stored.items() if current[part] not in (digest, UNKNOWN)]
     if changed == ["data digest"]:
-        formats = prepared.examples.formats
-        raise _make_data_error(sweep, describe_rows(_read_formats(run), formats) or [describe_edit(formats)])
+        now = prepared.examples.source_rows
+        raise _make_data_error(sweep, describe_rows(_read_source_rows(run), now) or [describe_edit(now)])
     if changed:
         found = f"already exists with a different {', '.join(changed)}"
         raise RunChangedError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
@@ -165,12 +166,12 @@ def explain_other_sources(stored: SweepJob, sweep: SweepJob, folder: Path, other
     changes = list(describe_fields(dump(stored.job.data), dump(sweep.job.data), "job.data"))
     plan = min(folder.glob(f"trials/*/{RunFolder.PLAN}"), default=None)
     if plan is not None and not examples.samples:
-        changes = describe_rows(_read_formats(plan.parent), examples.formats) + changes
+        changes = describe_rows(_read_source_rows(plan.parent), examples.source_rows) + changes
     return _make_data_error(sweep, [*changes, *(f"{key} changed" for key in others)])
 
 
-def _read_formats(run: Path) -> Sequence[str]:
-    return read_json(run / RunFolder.PLAN, hint=RESTART_HINT)["data"].get("formats", ())
+def _read_source_rows(run: Path) -> Mapping[str, int]:
+    return read_source_rows(read_json(run / RunFolder.PLAN, hint=RESTART_HINT)["data"])
 
 
 def _make_data_error(sweep: SweepJob, changes: Sequence[str]) -> RunChangedError:

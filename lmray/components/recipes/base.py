@@ -74,6 +74,8 @@ class RecipeInput:
     """A line about each source that the recipe has read, which the plan shows."""
     skipped: dict[str, list[str]] = field(default_factory=dict)
     """The locations of the rows and documents that the teacher does not see, grouped by the reason."""
+    source_rows: dict[str, int] = field(default_factory=dict)
+    """The rows of each source that has been read."""
 
     def skip(self, where: str, reason: str) -> None:
         """Records that the row or document at `where` is left out."""

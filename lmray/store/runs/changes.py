@@ -10,14 +10,12 @@ from lmray.common.redaction import redact_urls
 
 MAX_LISTED = 8
 MAX_VALUE_CHARS = 80
-_SOURCE_LINE = re.compile(r"(?P<source>.+?): .*?; (?P<rows>\d+) rows")
-"""A line of a plan's `formats`, which has the rows of each source."""
 _UPLOAD = re.compile(r"(.*/)?(uploads/[0-9a-f]{16}|_ray_pkg_\w+)/")
 """The folder of an uploaded file, which changes with its content and which its user has never seen."""
 
 
-def describe_rows(before: Sequence[str], now: Sequence[str]) -> list[str]:
-    """The sources whose number of rows differs between the `formats` of two plans."""
+def describe_rows(before: Mapping[str, int], now: Mapping[str, int]) -> list[str]:
+    """The sources whose number of rows differs between the `source_rows` of two plans."""
     old = _count_rows(before)
     new = _count_rows(now)
     pairs = [(source, source) for source in old if source in new]
@@ -33,9 +31,9 @@ def describe_rows(before: Sequence[str], now: Sequence[str]) -> list[str]:
     return changes
 
 
-def describe_edit(formats: Sequence[str]) -> str:
+def describe_edit(source_rows: Mapping[str, int]) -> str:
     """For data that differs although no source has another number of rows. A plan has one digest for all sources."""
-    sources = [f"`{source}`" for source in _count_rows(formats)]
+    sources = [f"`{source}`" for source in _count_rows(source_rows)]
     if not sources:
         return "its rows were edited, or are now read differently"
     return f"{join_some(sources, ' or ')} has as many rows as before, but they were edited or are now read differently"
@@ -94,9 +92,9 @@ def _strip_upload(value: object) -> object:
     return upload.string[upload.end() :] if upload else value
 
 
-def _count_rows(formats: Sequence[str]) -> Counter[str]:
-    """A folder with splits has two lines, for training and for validation."""
+def _count_rows(source_rows: Mapping[str, int]) -> Counter[str]:
+    """The rows by the name that the user knows a source by."""
     counts = Counter[str]()
-    for line in filter(None, map(_SOURCE_LINE.match, formats)):
-        counts[_format_value(line["source"])] += int(line["rows"])
+    for source, count in source_rows.items():
+        counts[_format_value(source)] += count
     return counts

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
@@ -9,6 +11,7 @@ from lmray.store.upgrade.formats import split_format
 from lmray.store.upgrade.jobs import fill_in_defaults, list_closed_fields, rename_fields
 from lmray.store.upgrade.sections import Tree, find_section
 
+_SOURCE_LINE = re.compile(r"(?P<source>.+?): .*?; (?P<rows>\d+) rows")
 _PRUNING_METHODS = ("atp", "prune")
 _CALIBRATION_KEY = "method.calibration_rows"
 _CALIBRATION_ROWS = 32
@@ -48,6 +51,17 @@ def upgrade_plan(record: Mapping[str, Any], where: str) -> Tree:
         del fields[_CALIBRATION_KEY]
     plan.setdefault("machines", [])  # the first plans did not record them
     return plan | {"model": facts | model}
+
+
+def read_source_rows(data: Mapping[str, Any]) -> Mapping[str, int]:
+    """The rows of each source, from the `data` of a stored plan. Up to 0.5.0, only its printed lines had them."""
+    if "source_rows" in data:
+        return data["source_rows"]
+
+    counts = Counter[str]()
+    for line in filter(None, map(_SOURCE_LINE.match, data.get("formats", ()))):
+        counts[line["source"]] += int(line["rows"])
+    return counts
 
 
 def _fill_in_dotted(fields: Tree, part: str, prefix: str, *, is_flat: bool) -> None:

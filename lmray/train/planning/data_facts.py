@@ -58,6 +58,7 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         "digest": prepared.digest,
         "formats": [*prepared.examples.formats, *([describe_replay(prepared.replay.facts)] if prepared.replay else [])],
         **({"replay": _summarize_replay(prepared, prepared.replay)} if prepared.replay else {}),
+        "source_rows": dict(prepared.examples.source_rows),
         "train_examples": len(examples),
         "eval_examples": len(prepared.eval.examples),
         **({"search_examples": len(prepared.search.examples)} if len(prepared.search.examples) else {}),

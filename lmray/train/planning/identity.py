@@ -94,7 +94,7 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
         identity = compute_identity(job, prepared, data_digest=stored["data"]["digest"])
     else:
         identity = compute_identity(job, prepared)
-        identity["data"]["formats"] = prepared.examples.formats
+        identity["data"]["source_rows"] = prepared.examples.source_rows
     before = stored | {"fields": _select_key_fields(stored["fields"], job, prepared)}
     now = identity | {"fields": _select_key_fields(identity["fields"], job, prepared)}
     check_same_plan(before, now, job, folder, ignore=_list_ignored(job, stored))

@@ -43,7 +43,7 @@ def test_plan_lists_versions_and_counts(job, artifacts):
     text = "\n".join(plan.lines())
     assert version.ref in text and "10 in 3 shard(s) of 4" in text
     assert json.loads(json.dumps(plan.to_json())) == plan.to_json()
-    assert list(plan.to_json()["data"]) == ["digest", "rows", "formats"]  # no default is stored
+    assert list(plan.to_json()["data"]) == ["digest", "rows", "formats", "source_rows"]  # no default is stored
     assert pickle.loads(pickle.dumps(plan)) == plan
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from lmray.store.runs.changes import describe_fields, describe_rows
+from lmray.store.upgrade.plans import read_source_rows
 
 
 def test_only_the_source_with_other_rows_is_named():
     before = ["a.csv: columns; 24 rows, 8 held out", f"uploads/{'0' * 16}/b.csv: chat; 5 rows"]
-    now = [f"uploads/{'1' * 16}/b.csv: chat; 1200 rows", "a.csv: columns; 24 rows, 9 held out"]
-    (change,) = describe_rows(before, now)
+    now = {f"uploads/{'1' * 16}/b.csv": 1200, "a.csv": 24}
+    (change,) = describe_rows(read_source_rows({"formats": before}), now)  # as a plan of 0.5.0 has them
     assert all(fact in change for fact in ("`b.csv`", " 5 ", "1,200"))
 
 
