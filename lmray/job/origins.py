@@ -88,7 +88,7 @@ def list_origins(target: str, storage: str | None = None) -> list[dict[str, Any]
     if is_saved_folder(folder):
         run = RunFolder(folder.resolve().parent)
         result = run.read_result(hint="add `--mapping`") if folder.name in KINDS and run.is_finished else {}
-        return [ModelDetails.from_json(result.get("details")).origin]
+        return [dict(ModelDetails.from_json(result.get("details")).origin)]
     with suppress(ArtifactError):  # a parent may have been removed
         artifact = Artifacts(open_store(storage)).find(target)
         parents = () if artifact.origin.get("mappings") else artifact.parents

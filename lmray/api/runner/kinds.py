@@ -1,4 +1,4 @@
-"""The table of job kinds, with each kind's check, launchers and output folders. The job's class says what resources it needs.
+"""The table of job kinds: each kind's check, launchers and output folders. A job's class says what it needs to run.
 
 Entries import on demand: the supervisor reads this table, and a single-worker run never imports Ray.
 """

@@ -210,7 +210,7 @@ def test_a_pipeline_whose_gate_refuses_suggests_no_promotion():
     [
         (Result("succeeded", "/r", None, {"generate.rows": 12000}, 1, {"answers": "/o"}), "12,000 rows", "report"),
         (
-            Result("succeeded", "/r", None, {"synthesize.rows": 3}, 1, {"dropped": {"too long": 2}}),
+            Result("succeeded", "/r", None, {"synthesize.rows": 3}, 1, {"data": "/r/a", "dropped": {"too long": 2}}),
             "2 too long",
             "next",
         ),
@@ -286,7 +286,8 @@ def format_error_log(message: str) -> str:
 
 
 def test_follow_shows_the_scores_of_a_run_that_failed_by_them(capsys):
-    result = replace(TRAINED, status="failed", details={**TRAINED.details, "worse": ["eval.f1 fell"]})
+    details = {"targets": {"tuned": TRAINED.metrics}, "reference": "tuned", "intervals": {"tuned": PERFECT}}
+    result = replace(TRAINED, status="failed", details=details | {"worse": ["eval.f1 fell"]})
     run = make_failed_run(json.dumps(result.to_json()) + "\n", RemoteError("job", "eval.f1 fell"))
     with pytest.raises(typer.Exit) as end:
         follow_and_exit(run, None, as_json=False)
