@@ -130,7 +130,7 @@ def _tabulate_scores(version: Artifact) -> str:
         base = format_metric(name.replace("eval.", "base.", 1), metrics)
         label = format_name(name.removeprefix("eval."))
         rows.append((label, base, format_metric(name, metrics), digests.get(name, "-")[:6]))
-    return format_table(("validation", "base", "this version", "rows"), rows) if rows else ""
+    return format_table(("validation", "base", "this version", "digest of the rows"), rows) if rows else ""
 
 
 def _list_origin(version: Artifact) -> list[str]:
@@ -159,7 +159,7 @@ def _tabulate_evaluations(evaluations: Sequence[Evaluation]) -> str:
         score = choose_main_score(evaluation.scores)
         digest = score.digest[:6] if score and score.digest else "-"
         rows.append((format_minute(evaluation.time), score or "-", digest, Path(evaluation.run).name or "-"))
-    return _tabulate_latest(("evaluated", "score", "rows", "run"), rows)
+    return _tabulate_latest(("evaluated", "score", "digest of the rows", "run"), rows)
 
 
 def _tabulate_history(name: str, history: StageEntries) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
 from lmray.components.recipes._pairs import SCHEMA as PAIR_SCHEMA
 from lmray.components.recipes._pairs import PairRecipe
 from lmray.components.tasks._judge.chat import read_server_address
@@ -317,7 +318,10 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     digests = {text: adapter.digest for text, adapter in adapters.items()}
     prompts = prepared.prompts
     data = DataFacts(
-        digest=prompts.digest, rows=len(prompts), formats=list(prompts.formats), source_rows=prompts.source_rows
+        digest=prompts.digest,
+        rows=len(prompts),
+        formats=list(prompts.formats),
+        source_rows=redact_urls(prompts.source_rows),
     )
     if isinstance(job, SynthesizeJob) and isinstance(prompts, TeacherPrompts):
         data = replace(data, synthesis=prompts.summarize(job))
@@ -358,7 +362,7 @@ def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePla
         digest=prompts.digest,
         rows=len(prompts),
         formats=list(prompts.formats),
-        source_rows=prompts.source_rows,
+        source_rows=redact_urls(prompts.source_rows),
         synthesis=replace(prompts.summarize(job), host=job.server.host),
     )
     run_key = sha256_json([fields, model.digest, prompts.digest, {}])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 
 from lmray.common.redaction import redact
@@ -16,6 +17,8 @@ from lmray.result_details import Details
 
 MAX_KEPT_WARNINGS = 50
 """How many of a run's warnings its result gets. A long run may warn at every step."""
+LOGGED = ContextVar[Sequence[str]]("logged_warnings", default=())
+"""The warnings that this process has logged so far for the running job."""
 
 
 @contextmanager
@@ -32,8 +35,12 @@ def collect_warnings() -> Iterator[list[str]]:
                 warnings.append(message)
         return True
 
-    with observing_messages(collect):
-        yield warnings
+    token = LOGGED.set(warnings)
+    try:
+        with observing_messages(collect):
+            yield warnings
+    finally:
+        LOGGED.reset(token)
 
 
 def add_warnings(result: Result, logged: Sequence[str]) -> Result:

@@ -53,7 +53,16 @@ def call_in_subprocess(function: Callable[..., T], *arguments: object, **environ
 
 def call_in_driver(function: Callable[..., T], *arguments: object, **environment: str) -> T:
     """Like `call_in_subprocess`, but the child is the driver of this thread's job, whose record lists each attempt."""
-    return _unpack_outcome(supervise(Call(function, arguments, environment), get_tracker()))
+    from lmray.launcher.run_warnings import LOGGED  # a supervisor has no use for it
+
+    # The driver prepares the job again, and warns of what this process has warned of.
+    known = set(LOGGED.get())
+
+    def log(line: LogLine) -> None:
+        if line.level != logging.WARNING or line.text not in known:
+            line.log()
+
+    return _unpack_outcome(supervise(Call(function, arguments, environment), get_tracker(), log=log))
 
 
 @contextmanager

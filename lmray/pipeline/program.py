@@ -284,7 +284,6 @@ class _Pipeline:
         result = Result(status, str(self._ctx.folder), artifact, metrics, seconds, details)
         write_report(self._ctx.folder, self._job, steps)
         RunFolder(self._ctx.folder).write_result(result.to_json())
-        self._executor.log(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/{RunFolder.REPORT}")
         return result
 
 

@@ -75,7 +75,8 @@ class Label(Recipe):
 
         rows = read_prompts(PromptSpec(sources=self.unlabeled), takes_images=True)
         data.lines += rows.formats
-        data.source_rows |= rows.source_rows
+        for source, count in rows.source_rows.items():
+            data.source_rows[source] = data.source_rows.get(source, 0) + count
         seeds = data.select((_to_example(row.prompt) for row in rows), lambda seed: None)
         return [TeacherRequest(self._rewrite(seed), list_parents(seed), seed) for seed in seeds]
 

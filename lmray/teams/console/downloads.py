@@ -91,7 +91,7 @@ class DownloadRoutes:
     def _export_in_child(self, ref: str, format: str, folder: Path, *, base: str, has_keys: bool) -> Path:
         environment = make_child_environment()
         try:
-            with open_child("its process", environment=environment, timeout_s=EXPORT_TIMEOUT_S, is_quiet=True) as child:
+            with open_child("its process", environment=environment, timeout_s=EXPORT_TIMEOUT_S) as child:
                 child.call(EXPORT_COMMAND, ref, folder, format=format, store=self._jobs.store.location)
         except LmrayError as error:
             cause = str(error)[-1000:]

@@ -154,8 +154,8 @@ class FineTuningJobs:
                         text = await asyncio.to_thread(child.call, VALIDATE, *arguments, 0.9 * CHECK_TIMEOUT_S)
                     except LmrayError as error:
                         logger.warning("the check of a job has failed: %s", error)  # it may name the server's paths
-                        found = "has failed, or has run out of time or memory"
-                        raise RemoteError("the check", found, hint="the endpoint's log has the cause") from None
+                        found = "the check has failed, or has run out of time or memory; the endpoint's log says which"
+                        raise RemoteError("check", found) from None
         return Validation.model_validate_json(text)
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lmray.common.redaction import redact_urls
 from lmray.common.units import human_count
 from lmray.components.rewards._grader import Grader
 from lmray.config import dump
@@ -58,7 +59,7 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         "digest": prepared.digest,
         "formats": [*prepared.examples.formats, *([describe_replay(prepared.replay.facts)] if prepared.replay else [])],
         **({"replay": _summarize_replay(prepared, prepared.replay)} if prepared.replay else {}),
-        "source_rows": dict(prepared.examples.source_rows),
+        "source_rows": redact_urls(prepared.examples.source_rows),
         "train_examples": len(examples),
         "eval_examples": len(prepared.eval.examples),
         **({"search_examples": len(prepared.search.examples)} if len(prepared.search.examples) else {}),

@@ -134,7 +134,7 @@ class DataFacts:
 
     digest: str
     formats: list[str]
-    source_rows: dict[str, int] | None = None
+    source_rows: Mapping[str, int] | None = None
     """None: not recorded; see `lmray.store.upgrade.plans.read_source_rows`."""
     train_examples: int
     eval_examples: int

@@ -9,7 +9,8 @@ from logging.handlers import BufferingHandler
 
 import pytest
 
-from lmray.launcher.spawn import call_in_named_subprocess, call_in_subprocess
+from lmray.launcher.run_warnings import collect_warnings
+from lmray.launcher.spawn import call_in_driver, call_in_named_subprocess, call_in_subprocess
 
 COMMAND = """
 import logging
@@ -53,3 +54,10 @@ def test_named_child_logs_messages_and_output_with_its_name(read_records, capfd)
 def test_driver_of_a_command_logs_through_the_parent():
     process = subprocess.run([sys.executable, "-c", COMMAND], capture_output=True, text=True, check=False)
     assert (process.stdout.strip(), process.stderr) == (str(EXPECTED), "")
+
+
+def test_a_driver_does_not_repeat_a_warning_of_the_jobs_preparation(read_records):
+    with collect_warnings():
+        WARN("disk %d%% full", 90)
+        call_in_driver(WARN, "disk %d%% full", 90)
+    assert read_records() == EXPECTED
