@@ -83,6 +83,7 @@ def test_lora_on_all_parts_loads_in_plain_peft(family, name, tmp_path):
         (Partial(train_layers=("model.vision_tower",)), (), "gemma3", "freeze_tower=false"),
         (Lora(bias="all"), (), "gemma3", "lora_only"),
         (Lora(lora_dropout=0.1), ("projector",), "gemma3", "lora_dropout.*modules_to_save"),
+        (Lora(init_lora_weights="pissa"), ("projector",), "gemma3", "pissa.*modules_to_save"),
         (Adalora(), ("projector",), "gemma3", "freeze_projector.*no linear layer"),
         (Ia3(), (), "gemma4", "gemma4_text.*feedforward_modules"),
         (PromptTuning(), ("tower",), "gemma3", "freeze_tower"),
