@@ -279,8 +279,15 @@ class _Rule:
         key = "model.vision.processor_kwargs"
         if not self._is_open(key):
             return
-        if _load_config(self.job).model_type.startswith("qwen3_vl") and self._examples.has_images:
-            self._take({key: LIMITED_IMAGES["vision"]["processor_kwargs"]}, "an image gets 64 to 1,024 tokens")
+        if not _load_config(self.job).model_type.startswith("qwen3_vl") or not self._examples.has_images:
+            return
+
+        # A model that was tuned on smaller images keeps their size.
+        limits = LIMITED_IMAGES["vision"]["processor_kwargs"]
+        processor = self._find_model().find_image_processor()
+        own = processor.max_pixels if processor else None
+        if own is None or own > limits["size"]["longest_edge"]:
+            self._take({key: limits}, "an image gets 64 to 1,024 tokens")
 
     def _turn_off_thinking(self) -> None:
         """An untuned model that thinks spends the tokens of an evaluation on that, and then scores nothing."""

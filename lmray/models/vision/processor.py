@@ -62,6 +62,12 @@ class ImageProcessor:
         return cls(folder, sha256_json(settings), trust_remote_code)
 
     @property
+    def max_pixels(self) -> int | None:
+        """The area to which Qwen's processors shrink an image. None if the settings name no limit."""
+        settings = _get_image_settings(_read_settings(self.folder))
+        return settings.get("max_pixels") or (settings.get("size") or {}).get("longest_edge")
+
+    @property
     def placeholder(self) -> str:
         """The token that the chat template writes for an image, such as `<image>`."""
         return _load(self).image_token

@@ -17,7 +17,7 @@ from lmray.data.chat.template import add_template_shims, render
 from lmray.data.tokenization.table import IGNORED, ImageCounts
 from lmray.data.tokenization.tokenize import encode_prompt, tokenize_all, tokenize_example
 from lmray.errors import DataError
-from lmray.job import load
+from lmray.job import TrainJob, load
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.templates.chatml import Chatml
 from lmray.models.vision.image import read_image
@@ -25,6 +25,7 @@ from lmray.models.vision.processor import get_image_processor, load_processor
 from lmray.new.train import scaffold_train_job
 from lmray.testing.families import NEEDS_TORCHVISION, PROCESSORS, make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
+from lmray.train.choices import choose_values
 from lmray.train.planning.data_facts import describe_images, preview, summarize_data
 from lmray.train.planning.prepare import prepare_training
 
@@ -178,6 +179,19 @@ def test_processor_settings_change_tokens_and_run_key(prepare):
     prepared = prepare({"completion": "It."})
     tiled = prepare({"completion": "It."}, model__vision={"processor_kwargs": {"do_image_splitting": True}})
     assert tiled.image_counts.num_tokens > prepared.image_counts.num_tokens and tiled.digest != prepared.digest
+
+
+@pytest.mark.parametrize(("own", "chosen"), [(4096, None), (16_777_216, 1_048_576)])
+def test_the_plan_lowers_the_size_of_qwens_images_and_never_raises_it(tmp_path, own, chosen):
+    model = tiny_family_folder(tmp_path / "model", "qwen3_vl")
+    for path in model.glob("*processor_config.json"):
+        path.write_text(path.read_text().replace('"longest_edge": 4096', f'"longest_edge": {own}'))
+    (tmp_path / "a.png").write_bytes(make_image_bytes(0))
+    rows = [{"prompt": f"What is {number}?", "completion": "It.", "image": "a.png"} for number in range(8)]
+    job = TrainJob(name="photos", model=str(model), data=str(write_jsonl(tmp_path / "rows.jsonl", rows)))
+
+    settings = choose_values(job).model.vision.processor_kwargs
+    assert settings.get("size", {}).get("longest_edge") == chosen
 
 
 def test_plan_counts_images_and_the_preview_collapses_them(prepare):
