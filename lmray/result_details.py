@@ -67,6 +67,10 @@ class ModelDetails(Details):
     has_quantized_scores: bool = False
 
     @property
+    def is_adapter(self) -> bool:
+        return self.kind == "adapter"
+
+    @property
     def folder(self) -> str:
         """The folder of the adapter or the model. Empty if the run has made none."""
         return self.model if self.kind == "model" else self.adapter or self.model

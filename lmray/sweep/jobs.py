@@ -168,13 +168,13 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
     made = trial.made
     job = get_train_job(sweep)
     model = apply_values(sweep, trial.values).model  # an adapter is timed on the base model of its own trial
-    if made.kind == "model":
+    if not made.is_adapter:
         overrides = {"source": made.model, "revision": None, "rope_scaling": None}
         overrides |= {"chat_template": None, "add_tokens": ()}
         model = model.model_copy(update=overrides)  # the saved model includes these settings
     if trial.scored_on == UNQUANTIZED:
         model = model.model_copy(update={"quantization": None})
-    target = Target(label="trial", adapter=made.adapter if made.kind == "adapter" else None)
+    target = Target(label="trial", adapter=made.adapter if made.is_adapter else None)
     return EvaluateJob(
         name=f"trial-{trial.id}",
         storage=job.storage,

@@ -81,7 +81,7 @@ class Trial:
     @property
     def scored_on(self) -> str | None:
         """For a finished QLoRA trial, the base model of its scores: `unquantized`, `nf4` or `int8`."""
-        if self.made.kind != "adapter":
+        if not self.made.is_adapter:
             return None
         origin = self.made.origin
         return origin.get("scored_on", origin.get("quantization"))

@@ -52,7 +52,7 @@ def summarize_sweep(
     if baseline is None:
         notes.append(describe_gain(job, trials) or f"The trial with {describe_baseline(job)} has not finished.")
     elif job.prune_after_tuning:
-        adapter = "; its parameters include its adapter's" if baseline.made.kind == "adapter" else ""
+        adapter = "; its parameters include its adapter's" if baseline.made.is_adapter else ""
         notes.append(f"The baseline is {describe_baseline(job)}{adapter}.")
 
     if winner is picked:

@@ -23,6 +23,7 @@ MAY_LOAD = {
 }
 MAY_READ_RECORD = {
     "lmray/models/saved.py": "the description itself",
+    "lmray/result_details.py": "has the kind of a run's result, from which the record is made",
     "lmray/store/artifacts/": "the registry",
     "lmray/models/importing/add.py": "prepares the record",
     "lmray/federate/flower/outbound.py": "filters the record that a site sends",

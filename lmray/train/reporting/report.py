@@ -186,7 +186,7 @@ def _early_stop_section(run: RunRecord) -> Iterator[str]:
 
 def _scored_base_section(run: RunRecord) -> Iterator[str]:
     """For a QLoRA adapter, the base model on which its scores were measured."""
-    if run.details.kind != "adapter":
+    if not run.details.is_adapter:
         return
     origin = run.details.origin
     quantization = origin.get("quantization")
