@@ -17,7 +17,7 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 from pydantic import Field, PrivateAttr, model_validator
 
@@ -224,7 +224,7 @@ class Lora(PeftAdapter):
             return self._apply_freeze_a(super().attach(model, seed=seed))
         if next(model.parameters()).device.type == "meta":  # nothing to decompose; no factor will be larger
             with suppress(ValueError):  # `attach` reports those
-                self.config_for(model)  # refuses what only this initialization cannot adapt
+                self.config_for(cast("HFModel", model))  # refuses what only this initialization cannot adapt
             adapted: Any = self.model_copy(update={"init_lora_weights": True}).attach(model, seed=seed)
             if self.init_modifies_base:
                 _check_tied_embeddings(adapted, self.init_lora_weights)
