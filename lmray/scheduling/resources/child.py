@@ -48,8 +48,9 @@ class Child:
                 raise ChildTimeoutError(self.where, f"took longer than {self.timeout_s:g} s")
             value, error = self.link.recv()
         except (EOFError, OSError):
-            hint = "the kernel kills a process that runs out of memory, with status -9"
-            raise RemoteError(self.where, f"ended with status {self.process.wait()}", hint=hint) from None
+            status = self.process.wait()
+            hint = "the kernel kills a process that runs out of memory" if status == -signal.SIGKILL else None
+            raise RemoteError(self.where, f"ended with status {status}", hint=hint) from None
 
         if error is not None:
             raise error

@@ -80,8 +80,9 @@ def test_child_passes_on_its_errors_its_death_and_its_cache_entries():
             call(check_adapter_loaded, "gone", ())
         with pytest.raises(RemoteError, match="ValueError"):
             call(int, "x")
-        with pytest.raises(RemoteError, match="status 3"):
+        with pytest.raises(RemoteError, match="status 3") as death:
             call(os._exit, 3)
+    assert "memory" not in str(death.value)
     assert "entry" in list_in_use(cache_root())
 
 
