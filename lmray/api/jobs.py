@@ -88,11 +88,7 @@ def new_job(
         overrides: Changes to the job, like `["data.bad_rows=skip"]`. Unlike `job.changed`, they already apply when the
             data is read and the settings are chosen.
     """
-    overrides = [overrides] if isinstance(overrides, str) else list(overrides)
-    for override in overrides:
-        if not is_override(override):
-            hint = 'write it like `["train.learning_rate=2e-4"]`, or call `changed` on the job'
-            raise ConfigError("overrides", f"`{override}` is not `SECTION.FIELD=VALUE`", hint=hint)
+    overrides = _list_overrides(overrides)
     location = Location.choose(address=address, local=local)
     if location.address is None:
         require_full_install("lmray.new_job on this machine", instead=USE_A_CLUSTER)
@@ -121,8 +117,6 @@ def new_job(
         options += [flag for flag, is_set in (("--generate", generate), ("--embed", embed)) if is_set]
         return _generate_on_cluster(location, sources, held_out, options, overrides, tables)
 
-    from lmray.train.choices import choose_values
-
     reword = partial(_reword, tables=tables)
     with suspend_event_loop(), reword_errors(reword):
         scaffold = scaffold_training(
@@ -137,14 +131,31 @@ def new_job(
             eval=held_out,
             overrides=overrides,
         )
-        for line in scaffold.findings:
-            log_line(reword(line))
+        return _complete_generated(scaffold.text, scaffold.findings, reword)
 
-        chosen = choose_values(_decode_generated(scaffold.text))
-        for line in chosen.choices.lines:
-            if line not in scaffold.findings:
-                log_line(reword(line))
-        return _write_chosen_values(chosen)
+
+def _list_overrides(overrides: Sequence[str]) -> list[str]:
+    """The argument `overrides` as a list. Raises ConfigError for a text that is no override."""
+    overrides = [overrides] if isinstance(overrides, str) else list(overrides)
+    for override in overrides:
+        if not is_override(override):
+            hint = 'write it like `["train.learning_rate=2e-4"]`, or call `changed` on the job'
+            raise ConfigError("overrides", f"`{override}` is not `SECTION.FIELD=VALUE`", hint=hint)
+    return overrides
+
+
+def _complete_generated(text: str, findings: Sequence[str], reword: Callable[[str], str]) -> TrainJob:
+    """The generated job file `text` with the values that its plan chooses. Logs the findings and the choices."""
+    from lmray.train.choices import choose_values
+
+    for line in findings:
+        log_line(reword(line))
+
+    chosen = choose_values(_decode_generated(text))
+    for line in chosen.choices.lines:
+        if line not in findings:
+            log_line(reword(line))
+    return _write_chosen_values(chosen)
 
 
 def _write_chosen_values(chosen: TrainJob) -> TrainJob:
