@@ -216,7 +216,7 @@ def test_a_sweep_over_rank_alpha_and_pruning_ratio(reader):
         trials = list(csv.DictReader(file))
     assert {trial["state"] for trial in trials} == {"finished"}
     assert sorted(trial["step"] for trial in trials)[:7] == ["0"] * 3 + ["20"] * 4
-    (accuracy,) = re.findall(r"^\S*accuracy +([\d.]+)", reader.saw("lmray evaluate"), re.MULTILINE)
+    (accuracy,) = re.findall(r"^eval\.accuracy +([\d.]+)", reader.saw("lmray evaluate"), re.MULTILINE)
 
     if reader.has_real_model:
         assert re.search(r"adapter.lora_alpha +8 +32\nmethod.remaining +- +0.7\n", reader.saw("lmray run"))

@@ -72,7 +72,7 @@ def test_pipeline_survives_a_killed_driver(head, token, job, monkeypatch, tmp_pa
     info = run.info()
     assert (info.metadata["lmray.kind"], info.metadata["lmray.name"]) == ("pipeline", "release")
     assert info.metadata["lmray.version"] == lmray.__version__
-    assert parse_request(info.metadata) == ResourceRequest(1, 1, 1)
+    assert parse_request(info.metadata) == ResourceRequest(1, 1, 1, is_preemptible=True)
     shown = requests.get(f"{head.url}/api/jobs/", headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60).text
     assert run.id in shown and TOKEN not in shown and "hunter2" not in shown
 
