@@ -62,6 +62,11 @@ def test_a_result_has_the_warnings_that_its_run_has_logged(monkeypatch):
     assert lmray.run(DEMO).details["warnings"] == ["the disk is nearly full"]
 
 
+def test_new_job_refuses_an_override_without_a_value():
+    with pytest.raises(ConfigError, match=r"`train\.max_steps` is not `SECTION\.FIELD=VALUE`"):
+        lmray.new_job("rows.csv", overrides="train.max_steps")
+
+
 def test_a_result_converts_like_a_plain_one():
     plain = Result("succeeded", "", "router@1", {"eval.loss": 0.5})
     result = lmray.JobResult.from_result(plain, Location("http://cluster.invalid:8265", None))
