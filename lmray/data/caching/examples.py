@@ -1,7 +1,7 @@
-"""Examples on disk: their rows as JSON lines plus a small index. Loaded lazily, so a dataset may exceed memory.
+"""Examples on disk: JSON lines plus a small index. Loaded lazily, so a dataset may exceed memory.
 
-A row is mapped again whenever it is read. An example has its row's columns beside its messages, so it would take twice
-the space, and longer to parse than the row takes to map.
+A row is mapped once. Only if a plug-in's example has values that JSON would change, such as a set, is its row stored
+instead, and mapped whenever it is read.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import os
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -31,9 +31,12 @@ from lmray.data.caching.row_locations import RowLocations, RowLocationsBuilder
 from lmray.data.chat.contents import list_images
 from lmray.data.images.files import drop_embedded, dump_turns, load_turns
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
+from lmray.data.question import Question
 
 ROWS_FILE = "rows.jsonl"
 INDEX_FILE = "numbers.safetensors"
+_DEFAULTS = {one.name: one.default for one in fields(Example) if one.name not in ("messages", "where", "columns")}
+"""The optional fields of an example. A line leaves out those that have these values."""
 _dump_json = json.JSONEncoder(
     ensure_ascii=False, separators=(",", ":"), default=lambda value: str(drop_embedded(value))
 ).encode
@@ -48,7 +51,7 @@ class ExampleStore:
         self._starts = arrays["starts"]
         self.digests = arrays["digests"]
         self.locations = RowLocations(tuple(metadata["names"]), arrays["files"], arrays["rows"])
-        self.decoder = RowDecoder(metadata["sources"], metadata.get("class_names"))
+        self.decoder = RowDecoder(metadata)
 
     def __getitem__(self, index: int) -> Example:
         return self.decoder.decode(self.read_line(index), index, self.locations[index])
@@ -65,8 +68,10 @@ class ExampleStore:
 class RowDecoder:
     """Turns the lines of a store into examples. It can be pickled."""
 
-    def __init__(self, sources: Sequence[Mapping[str, Any]], class_names: Mapping[str, ClassNames] | None = None):
-        self._class_names = class_names or {}
+    def __init__(self, metadata: Mapping[str, Any]):
+        sources = metadata["sources"]
+        self._class_names = metadata["class_names"]
+        self._questions = {digest: _load_question(values) for digest, values in metadata["questions"].items()}
         self._source_starts = [source["first"] for source in sources]
         self._mappings = [_load_mapping(source["mapping"]) for source in sources]
         self._require_completion = [source.get("answered", True) for source in sources]
@@ -75,7 +80,7 @@ class RowDecoder:
     def decode(self, line: bytes, index: int, where: str) -> Example:
         value = json.loads(line)
         if isinstance(value, list):
-            return _load_example(value, where)
+            return _load_example(value, where, self._questions)
         source = bisect_right(self._source_starts, index) - 1
         mapping = self._mappings[source]
         make = mapping.to_example if self._require_completion[source] else mapping.to_prompt_example
@@ -101,16 +106,52 @@ def _get_file(where: str) -> str:
 
 
 def _dump_example(example: Example) -> list[Any]:
-    """An example with images is stored already mapped, so that loading it opens no image."""
-    sides = [side and dump_turns(side) for side in (example.messages, example.rejected)]
-    columns = drop_embedded(dict(example.columns))
-    return [*sides, columns, example.accepted, example.tools, example.assistant_only_loss, example.label]
+    optional = {name: value for name, default in _DEFAULTS.items() if (value := getattr(example, name)) != default}
+    if example.rejected is not None:
+        optional["rejected"] = dump_turns(example.rejected)
+    if example.question is not None:  # it may have hundreds of choices, and is stored once
+        optional["question"] = example.question.digest
+
+    columns = dict(example.columns)
+    if _has_images(example):  # their bytes are in files by now
+        columns = drop_embedded(columns)
+    return [columns, dump_turns(example.messages), optional]
 
 
-def _load_example(record: list[Any], where: str) -> Example:
-    messages, rejected, columns, accepted, tools, assistant_only_loss, label = record
-    example = Example(load_turns(messages), where, columns, accepted, tools and tuple(tools), label=label)
-    return replace(example, rejected=rejected and load_turns(rejected), assistant_only_loss=assistant_only_loss)
+def _load_example(record: list[Any], where: str, questions: Mapping[str, Question]) -> Example:
+    columns, messages, optional = record
+    for name, value in optional.items():
+        if name == "rejected":
+            optional[name] = load_turns(value)
+        elif name == "question":
+            optional[name] = questions[value]
+        elif name == "other_documents":
+            optional[name] = tuple(map(tuple, value))
+        elif name in ("tools", "negatives"):
+            optional[name] = tuple(value)
+    return Example(load_turns(messages), where, columns, **optional)
+
+
+def _load_question(values: Mapping[str, Any]) -> Question:
+    choices = tuple(values["choices"])
+    return Question(values["instructions"], choices, tuple(values["descriptions"]), values["list_choices"])
+
+
+def _has_images(example: Example) -> bool:
+    return bool(example.images or list_images(example.rejected or ()))
+
+
+def _can_store(example: Example, row: DataRow) -> bool:
+    """Whether JSON keeps the values that a mapping is free to choose. An example with images is stored in any case, so
+    that loading it opens no image."""
+    if example.columns is row.value and example.accepted is None:
+        return True
+    chosen = [example.accepted, None if example.columns is row.value else example.columns]
+    return _has_images(example) or json.loads(_dump_json(chosen)) == chosen
+
+
+def _encode_line(value: object) -> bytes:
+    return _dump_json(value).encode("utf-8", "surrogatepass") + b"\n"
 
 
 def set_loss_mask(example: Example, *, assistant_only_loss: bool) -> Example:
@@ -208,6 +249,8 @@ class ExampleStoreWriter:
         self.sources = list[dict[str, Any]]()
         self._class_names = dict[str, ClassNames]()
         """By file, since the cells of a stored row are still indices."""
+        self._questions = dict[str, dict[str, Any]]()
+        """By digest."""
         self._locations = RowLocationsBuilder()
         self._starts = array("q", [0])
         self._digests = bytearray()
@@ -232,15 +275,17 @@ class ExampleStoreWriter:
         self.sources.append({"first": len(self), **source, "answered": require_completion})
 
     def add(self, row: DataRow, example: Example) -> None:
-        has_images = example.images or list_images(example.rejected or ())
-        line = _dump_json(_dump_example(example) if has_images else row.value).encode("utf-8", "surrogatepass") + b"\n"
-        if len(line) > MAX_ROW_BYTES:
+        line = _encode_line(_dump_example(example) if _can_store(example, row) else row.value)
+        # The limit is that of the row, whose text the line has twice.
+        if len(line) > MAX_ROW_BYTES and len(_encode_line(drop_embedded(row.value))) > MAX_ROW_BYTES:
             raise make_size_error(row.where)
         self._file.write(line)
         self._starts.append(self._starts[-1] + len(line))
         self._locations.add(row.where)
         if row.class_names:
             self._class_names[_get_file(row.where)] = row.class_names
+        if example.question is not None and example.question.digest not in self._questions:
+            self._questions[example.question.digest] = asdict(example.question)
         self._digests += hash_tokenizer_input(example)
         self._contents.add(example)
 
@@ -254,6 +299,7 @@ class ExampleStoreWriter:
             "digests": np.array(self._digests, dtype=np.uint8),
             "names": encode_json(locations.names),
             "class_names": encode_json(self._class_names),
+            "questions": encode_json(self._questions),
             "files": locations.files_M,
             "rows": locations.rows_M,
         }
@@ -266,6 +312,7 @@ class ExampleStoreWriter:
         self._digests += arrays["digests"].tobytes()
         self._contents.extend(arrays)
         self._class_names |= decode_json(arrays["class_names"])
+        self._questions |= decode_json(arrays["questions"])
 
     @property
     def digests(self) -> np.ndarray:
@@ -287,9 +334,14 @@ class ExampleStoreWriter:
             "rows": locations.rows_M,
         }
         save_arrays(arrays, self.folder / INDEX_FILE)
-        return {"names": list(locations.names), "sources": self.sources, "class_names": self._class_names}
+        return {
+            "names": list(locations.names),
+            "sources": self.sources,
+            "class_names": self._class_names,
+            "questions": self._questions,
+        }
 
 
-def _load_mapping(fields: Mapping[str, Any]) -> RowMapping:
+def _load_mapping(values: Mapping[str, Any]) -> RowMapping:
     with allow_loaded_plugins():
-        return cast(RowMapping, Component(MAPPINGS).decode(fields))
+        return cast(RowMapping, Component(MAPPINGS).decode(values))

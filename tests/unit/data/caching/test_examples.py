@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import datetime
+import json
 import tracemalloc
+from dataclasses import replace
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -12,12 +14,13 @@ import pytest
 from lmray.config import Document, decode
 from lmray.config.places import cache_root
 from lmray.data import examples
-from lmray.data.base import DataRow
+from lmray.data.base import DataRow, Example
 from lmray.data.batching.batch import pack
 from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.mappings.bfcl import Bfcl
 from lmray.data.mappings.columns import Columns
+from lmray.data.question import Question
 from lmray.data.readers import sources
 from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import DataSpec
@@ -244,3 +247,42 @@ def test_store_preserves_insertion_order(tmp_path):
     pool = ExampleStore(tmp_path, facts)
     assert [pool[index].completion for index in range(2)] == ["赤", "b"]
     assert [pool[index].where for index in range(2)] == ["a:1", "b:1"]
+
+
+def test_row_is_mapped_once_however_often_it_is_read(tiny_data, monkeypatch):
+    found = read_examples(spec(tiny_data)).train
+    monkeypatch.delattr(Columns, "to_example")
+    assert [example.completion for example in found] == [row["completion"] for row in tiny_rows()]
+
+
+TURNS = ({"role": "user", "content": "q"}, {"role": "assistant", "content": "a"})
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"accepted": {"name": ["a", "b"]}, "tools": ({"type": "function", "function": {"name": "f"}},)},
+        {"messages": (), "text": "plain", "assistant_only_loss": False},
+        {"rejected": TURNS[:1], "label": False},
+        {"negatives": ("n",), "relevance": 0.0, "is_class": True, "other_documents": (("d", 0.5),)},
+        {"question": Question("Which?", ("a", True), ("first", "second"), list_choices=False)},
+    ],
+)
+def test_store_keeps_every_field_of_an_example_also_from_a_shard(tmp_path, values):
+    row = DataRow("a:1", {"prompt": "q"})
+    example = Example(**{"messages": TURNS, "where": row.where, "columns": row.value, **values})
+    (tmp_path / "shard").mkdir()
+    with ExampleStoreWriter(tmp_path) as writer, ExampleStoreWriter(tmp_path / "shard") as shard:
+        writer.begin_source(Columns())
+        shard.add(row, example)
+        writer.extend(shard.export())
+        metadata = json.loads(json.dumps(writer.finish()))
+    assert ExampleStore(tmp_path, metadata)[0] == example
+
+
+@pytest.mark.parametrize("values", [{"columns": {"gold": {1, 2}}}, {"accepted": {1: ("a", "b")}}])
+def test_values_that_json_would_change_stay_as_the_mapping_made_them(tiny_data, monkeypatch, values):
+    to_example = Columns.to_example
+    monkeypatch.setattr(Columns, "to_example", lambda self, row: replace(to_example(self, row), **values))
+    example = read_examples(spec(tiny_data)).train[0]
+    assert {name: getattr(example, name) for name in values} == values
