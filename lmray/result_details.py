@@ -1,4 +1,5 @@
-"""The `details` of a `Result`, with a type for each kind of job. All of lmray reads them through these types.
+"""The `details` of a `Result`, with a type for each kind of job. All of lmray writes and reads them through these
+types.
 
 The field names are the keys of `result.json` and of `--json`. A key that a result lacks gives the field's default, as
 for a stopped run, or a run of an earlier release.
@@ -8,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 Json = Mapping[str, Any]
 Intervals = Mapping[str, Mapping[str, float]]
@@ -19,8 +20,22 @@ Intervals = Mapping[str, Mapping[str, float]]
 class Details:
     """What a result of any kind may have. A label is an evaluation's target, or else `base` or `tuned`."""
 
+    KEPT_WITH: ClassVar[Mapping[str, str]] = {
+        "groups": "group_problems",
+        "parents": "kind",
+        "origin": "kind",
+        "deltas": "micro_batch",
+        "worse": "versions",
+        "values": "best",
+        "unknown": "failures",
+        "dropped": "data",
+    }
+    """Empty fields are not written, except that scripts find each of these wherever the other one is."""
+
     warnings: Sequence[str] = ()
     plan_warnings: Sequence[str] = ()
+    leak_warnings: Sequence[str] = ()
+    """Those of `plan_warnings` that say why the model was trained on held-out rows."""
     failed: Sequence[str] = ()
     """Why a job has failed that has a result all the same, such as the errors of a pipeline's steps."""
     error: str = ""
@@ -44,6 +59,12 @@ class Details:
         """Reads `details` as those of this kind. The keys of other kinds are left out."""
         details = details or {}
         return cls(**{one.name: details[one.name] for one in fields(cls) if details.get(one.name) is not None})
+
+    def to_json(self) -> dict[str, Any]:
+        return {one.name: getattr(self, one.name) for one in fields(self) if self._is_written(one.name)}
+
+    def _is_written(self, name: str) -> bool:
+        return bool(getattr(self, name) or getattr(self, self.KEPT_WITH.get(name, name), None))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,6 +133,9 @@ class EvaluationDetails(Details):
     judge: Json | None = None
     human_review: Json | None = None
 
+    def _is_written(self, name: str) -> bool:
+        return name in ("rows", "seen_rows", "intervals", "deltas") or super()._is_written(name)
+
 
 @dataclass(frozen=True, kw_only=True)
 class SweepDetails(Details):
@@ -129,6 +153,9 @@ class SweepDetails(Details):
     """The regions of the space in which every trial has failed; see `lmray.sweep.failures`."""
     curve: Json | None = None
     """What a learning curve has found, in place of a winner."""
+
+    def _is_written(self, name: str) -> bool:
+        return name == "trials" or super()._is_written(name)
 
 
 @dataclass(frozen=True, kw_only=True)

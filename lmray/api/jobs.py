@@ -241,7 +241,7 @@ def run(
     location = Location.here(job.storage)
     with suspend_event_loop(), reword_errors(partial(name_rows, tables=tables)), collect_warnings() as warnings:
         result = run_job(job, progress=progress, reload_job=reload_job, restart=restart, download=download)
-    return JobResult.from_result(add_warnings(result, warnings), location, SourceIndexes.from_job(job))
+    return JobResult.from_result(add_warnings(job, result, warnings), location, SourceIndexes.from_job(job))
 
 
 def submit(

@@ -265,7 +265,7 @@ def run_to_completion(job: Job, *, reload_job: Callable[[], Job] | None = None, 
         if isinstance(error.__context__, KeyboardInterrupt):  # Ray's startup failed while handling Ctrl-C
             return make_stopped_result(job)
         raise
-    return add_warnings(result, warnings)
+    return add_warnings(job, result, warnings)
 
 
 def make_stopped_result(job: Job) -> Result:

@@ -11,6 +11,7 @@ from lmray.api.versions import format_minute
 from lmray.cli.output import format_table
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes
+from lmray.evaluate.baseline_report import describe_outcome
 from lmray.evaluate.metric_table import format_metric, format_name, select_table_metrics
 from lmray.models.chat import DECISION_FILE
 from lmray.store.artifacts.artifact import Artifact, Artifacts
@@ -97,7 +98,7 @@ def _describe_stages(facts: VersionFacts) -> str:
 
 
 def _list_verdicts(registry: Artifacts, facts: VersionFacts) -> list[str]:
-    """What speaks for and against the version: gates, the last regression check, and its score beside production's."""
+    """What speaks for and against the version: gates, the last regression check, baselines, and production's score."""
     from lmray.serve.promotion import propose_promotion  # slow to import, and `--json` does without it
 
     lines = []
@@ -114,6 +115,7 @@ def _list_verdicts(registry: Artifacts, facts: VersionFacts) -> list[str]:
             lines.append(_label("regressed", f"{found}, and was {earlier:.4g}"))
 
     version = facts.version
+    lines += [_label("baseline", describe_outcome(outcome)) for outcome in version.origin.get("baselines", ())]
     change = propose_promotion(registry, f"{version.name}@{version.id}", "production").scores
     text = "none" if change is None else str(change).removeprefix("score: ")
     if change is not None and change.is_comparable:

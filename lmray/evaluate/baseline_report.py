@@ -93,6 +93,31 @@ class Baselines(TypedDict):
     unseen: NotRequired[UnseenRows]
 
 
+class BaselineOutcome(TypedDict):
+    """What a version records of a baseline, under `baselines` in its `origin`."""
+
+    name: str
+    metric: str
+    value: float
+    """The baseline's score."""
+    verdict: str
+    """That of the version against the baseline."""
+
+
+def list_outcomes(baselines: Baselines, target: str) -> list[BaselineOutcome]:
+    outcomes = []
+    for name, scores in baselines["scores"].items():
+        metric = scores["metric"]
+        value = scores["metrics"][metric]
+        outcomes.append(BaselineOutcome(name=name, metric=metric, value=value, verdict=scores["verdicts"][target]))
+    return outcomes
+
+
+def describe_outcome(outcome: BaselineOutcome) -> str:
+    relation = {BETTER: "better", WORSE: "worse"}.get(outcome["verdict"], "neither clearly better nor worse")
+    return f"{relation} than the {outcome['name']}, whose {label_metric(outcome['metric'])} is {outcome['value']:.4g}"
+
+
 def judge_difference(metric: str, delta: Mapping[str, float] | None) -> str:
     """Whether a model is better or worse than a baseline in `metric`, by the whole interval of their `delta`."""
     if delta is None or delta["low"] == delta["high"]:  # an interval without width would claim a certainty

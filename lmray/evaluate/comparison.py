@@ -13,9 +13,8 @@ from lmray.evaluate.error_page import render_target_errors
 from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.judge_report import render_judge_section
-from lmray.evaluate.metric_table import format_delta, format_metric, format_name, list_compared_metrics
+from lmray.evaluate.metric_table import describe_seen, format_delta, format_metric, format_name, list_compared_metrics
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
-from lmray.evaluate.seen_rows import describe_seen
 from lmray.result_details import EvaluationDetails
 from lmray.store.metrics.names import get_metric
 from lmray.store.metrics.page import Cell, number_cell, render_heading, render_page, render_paragraph, render_table

@@ -100,6 +100,8 @@ class EvalData:
     own question."""
     as_read: Sequence[Example] = ()
     """The examples as the data has them, if `examples` have got the system message of the targets' call."""
+    unscored_labels: Sequence[str] = ()
+    """The labels of which a plan has warned already that no scored row has them."""
 
 
 @dataclass(frozen=True)
@@ -422,7 +424,7 @@ def evaluate_model(
             records, items, question = score_decisions(task, examples, posed, raw, fits=target.fits_temperature)
             scores.append((task, items))
     if prefix != "base":  # the tuned model was scored on the same rows
-        _warn_of_unmet_labels(tasks, records, held_out.train)
+        _warn_of_unmet_labels(tasks, records, held_out)
     if (episode_task := find_episode_task(tasks)) is not None and examples:
         assert episodes is not None
         results = evaluator.run_episodes(episode_task, examples, episodes, batch_size=args.batch_size)
@@ -453,13 +455,14 @@ def _measure_shares(
     return measure_answer_shares(tasks, examples, answers, evaluator.cache.values.get(ARE_CUT_OFF))
 
 
-def _warn_of_unmet_labels(tasks: Sequence[Task], records: Sequence[CompletionRecord], train: Sequence[Example]) -> None:
+def _warn_of_unmet_labels(tasks: Sequence[Task], records: Sequence[CompletionRecord], held_out: EvalData) -> None:
     """Accuracy and macro F1 can be perfect for a model that never gives a label which the scored rows lack."""
     labels = {label for task in tasks if isinstance(task, LabelTask) for label in task.labels}
     if labels:
-        labels.update(count_labels(train))
+        labels.update(count_labels(held_out.train))
     if records and records[0].confidence is not None:
         labels.update(records[0].log_likelihoods)
+    labels.difference_update(held_out.unscored_labels)
     if unmet := describe_unmet(labels, [record.expected.strip() for record in records]):
         logger.warning(unmet)
 

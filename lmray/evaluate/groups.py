@@ -35,6 +35,7 @@ from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.scored_rows import list_scored_examples
 from lmray.job import EvaluateArgs, EvaluateJob, TrainJob
 from lmray.job.groups import has_groups, has_labels, list_validation_sources, scores_rows
+from lmray.result_details import Details
 
 WHERE = "evaluate.group_by"
 MAX_LISTED_COLUMNS = 50
@@ -82,7 +83,7 @@ def save_group_scores(
     job: TrainJob | EvaluateJob,
     held_out: EvalData,
     targets: Mapping[str, TaskScores],
-) -> dict[str, object]:
+) -> Details:
     """Writes `groups.json` into the run's `folder`, if the job has groups. Only an error in writing is raised; any
     other is named in the file and in the result.
 
@@ -90,11 +91,11 @@ def save_group_scores(
         targets: The scores of each target. The run's own target is the last.
 
     Returns:
-        The entries for the result's details: `groups`, and `group_problems` if something is missing.
+        The result's `groups` and `group_problems`.
     """
     (folder / GROUPS_FILE).unlink(missing_ok=True)
     if not has_groups(job) or not held_out.examples:
-        return {}
+        return Details()
 
     try:
         stored = _collect(job, held_out, targets)
@@ -103,14 +104,12 @@ def save_group_scores(
         stored = GroupScores(problems=[redact_urls(f"the scores by group failed: {type(error).__name__}: {error}")])
         tables = []
     if not stored.shown and not stored.problems:
-        return {}
+        return Details()
 
     stored.save(folder)
     for problem in stored.problems:
         logger.warning(problem)
-    if stored.problems:
-        return {"groups": tables, "group_problems": list(stored.problems)}
-    return {"groups": tables}
+    return Details(groups=tables, group_problems=list(stored.problems))
 
 
 def _collect(job: TrainJob | EvaluateJob, held_out: EvalData, targets: Mapping[str, TaskScores]) -> GroupScores:

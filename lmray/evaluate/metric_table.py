@@ -76,3 +76,19 @@ def comparison_rows(details: EvaluationDetails) -> tuple[list[str], list[list[st
             delta = deltas.get(name)
             row += [format_metric(name, targets[label]), format_delta(delta) if delta else ""]
     return header, rows
+
+
+def describe_seen(counts: Mapping[str, int], num_rows: int) -> list[str]:
+    """A sentence for each target among `counts`, the rows that each was trained on."""
+    lines = []
+    for label, count in counts.items():
+        if count:
+            lines.append(f"`{label}` was trained on {count:,} of the {num_rows:,} rows, so its scores are too good")
+        else:
+            lines.append(f"`{label}` has seen none of the {num_rows:,} rows")
+    return lines
+
+
+def list_seen_warnings(counts: Mapping[str, int], num_rows: int) -> list[str]:
+    lines = describe_seen({label: count for label, count in counts.items() if count}, num_rows)
+    return [f"{line}; evaluate on a test file, or on the split of its training" for line in lines]

@@ -72,6 +72,7 @@ from lmray.models.pooling.head import DecisionHead
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.pooling.spec import read_pooling_spec, require_pooling_task
 from lmray.models.precision import resolve_dtype
+from lmray.result_details import EvaluationDetails
 from lmray.scheduling.resources.hardware import limit_onednn_cache
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.artifacts.evaluations import Scores
@@ -129,48 +130,62 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         save_completions(target.completions, completions_path(ctx.folder, label))
     if any(record.images for target in results.values() for record in target.completions):
         save_thumbnails(sample_evenly(prepared.held_out.examples, job.evaluate.max_examples), ctx.folder)
-    details = {
-        "targets": {label: _collect_metrics(prepared, label, target) for label, target in results.items()},
-        "rows": len(prepared.held_out.examples),
-        "seen_rows": dict(prepared.seen_rows),
-        "reference": reference_label([*results]),
-        **summarize_uncertainty({label: target.task_scores for label, target in results.items()}),
-        "score_digests": _hash_results(pinned, prepared, results),
-    }
-    if servers := {label: target.usage for label, target in results.items() if target.usage}:
-        details["servers"] = servers
-    if ctx.has_report:  # a trial has no reader, and the text and the values of a site's rows stay at the site
-        warnings: list[str] = []
-        if error_sheets := save_target_errors(results, prepared.held_out, job.evaluate, ctx.folder, warnings):
-            details["error_sheets"] = error_sheets
-        if warnings:
-            details["warnings"] = redact_urls(warnings)
-        if baselines := score_evaluation_baselines(pinned, prepared, results):
-            details["baselines"] = baselines
-        task_scores = {label: target.task_scores for label, target in results.items()}
-        details |= save_group_scores(ctx.folder, job, prepared.held_out, task_scores)
-    if summary := read_judge_summary(ctx.folder):
-        details["judge"] = summary
+    details = _collect_details(pinned, prepared, results, ctx)
     if artifact_versions:
-        details["versions"] = dict(artifact_versions)
-        details["worse"] = check_regressions(
+        worse = check_regressions(
             asked,
-            details["targets"],
+            details.targets,
             artifact_versions,
             run=str(ctx.folder),
-            digests_by_label=details["score_digests"],
+            digests_by_label=details.score_digests,
             score=partial(_score_version, job, ctx),
             score_unseen=partial(_score_version, job, ctx),
         )
+        details = replace(details, versions=dict(artifact_versions), worse=worse)
+
     seconds = time.time() - started
-    metrics = details["targets"][job.targets[-1].label] | {"run.seconds": round(seconds, 3)}
-    status = "failed" if details.get("worse") else "succeeded"
-    result = Result(status, str(ctx.folder), metrics=metrics, seconds=seconds, details=details)
+    metrics = {**details.targets[job.targets[-1].label], "run.seconds": round(seconds, 3)}
+    status = "failed" if details.worse else "succeeded"
+    result = Result(status, str(ctx.folder), metrics=metrics, seconds=seconds, details=details.to_json())
     completions = {label: target.completions for label, target in results.items()}
     write_comparison(ctx.folder / RunFolder.COMPARISON, name=job.name, result=result, completions=completions)
     RunFolder(ctx.folder).write_result(result.to_json() | {"job": redact_urls(dump(job))})
     clear_result_cache(ctx.folder)
     return result
+
+
+def _collect_details(
+    job: EvaluateJob, prepared: PreparedEvaluation, results: Mapping[str, TargetResult], ctx: RunContext
+) -> EvaluationDetails:
+    """Also writes the sheets of errors and the scores by group, if the run has a report."""
+    task_scores = {label: target.task_scores for label, target in results.items()}
+    uncertainty = summarize_uncertainty(task_scores)
+    details = EvaluationDetails(
+        targets={label: _collect_metrics(prepared, label, target) for label, target in results.items()},
+        rows=len(prepared.held_out.examples),
+        seen_rows=dict(prepared.seen_rows),
+        reference=reference_label([*results]),
+        intervals=uncertainty["intervals"],
+        deltas=uncertainty["deltas"],
+        score_digests=_hash_results(job, prepared, results),
+        servers={label: target.usage for label, target in results.items() if target.usage},
+        judge=read_judge_summary(ctx.folder),
+    )
+    if not ctx.has_report:  # a trial has no reader, and the text and the values of a site's rows stay at the site
+        return details
+
+    warnings: list[str] = []
+    error_sheets = save_target_errors(results, prepared.held_out, job.evaluate, ctx.folder, warnings)
+    baselines = score_evaluation_baselines(job, prepared, results)
+    grouped = save_group_scores(ctx.folder, job, prepared.held_out, task_scores)
+    return replace(
+        details,
+        error_sheets=error_sheets,
+        warnings=redact_urls(warnings),
+        baselines=baselines or {},
+        groups=grouped.groups,
+        group_problems=grouped.group_problems,
+    )
 
 
 def _collect_metrics(prepared: PreparedEvaluation, label: str, result: TargetResult) -> dict[str, float]:

@@ -13,6 +13,7 @@ from lmray.data.caching.examples import select_examples
 from lmray.data.examples import DatasetSplits
 from lmray.data.splitting.fingerprints import decode_fingerprints, find_seen
 from lmray.errors import DataError
+from lmray.evaluate.metric_table import list_seen_warnings
 from lmray.job import EvaluateJob
 from lmray.job.evaluate import UNSEEN_BY
 from lmray.models.loading.adapters import ResolvedAdapter
@@ -74,8 +75,8 @@ def count_seen(
         if contents and examples:
             counts[label] = int(find_seen(examples, decode_fingerprints(contents)).sum())
 
-    for line in describe_seen({label: count for label, count in counts.items() if count}, len(examples)):
-        logger.warning(f"{line}; evaluate on a test file, or on the split of its training")
+    for warning in list_seen_warnings(counts, len(examples)):
+        logger.warning(warning)
     return counts
 
 
@@ -91,14 +92,3 @@ def read_target_fingerprints(job: EvaluateJob, model: ResolvedModel, adapter: Re
     contents = list(read_trained_rows(Artifacts(open_store(job.storage)), versions).contents)
     contents += filter(None, (read_run_fingerprints(folder.resolve()) for folder in folders if folder.is_dir()))
     return contents
-
-
-def describe_seen(counts: Mapping[str, int], num_rows: int) -> list[str]:
-    """A sentence for each target among the `counts` of `count_seen`."""
-    lines = []
-    for label, count in counts.items():
-        if count:
-            lines.append(f"`{label}` was trained on {count:,} of the {num_rows:,} rows, so its scores are too good")
-        else:
-            lines.append(f"`{label}` has seen none of the {num_rows:,} rows")
-    return lines

@@ -26,6 +26,7 @@ from lmray.models.call import TEXT_ROUTE, ModelCall
 from lmray.models.loading.load import save_tokenizer
 from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.models.registration import NOT_COMPARED, Candidate, register_model, verify_model
+from lmray.result_details import FederationDetails
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.names import ANSWER_SHARES
 from lmray.store.run_folder import RunFolder
@@ -91,11 +92,16 @@ def finalize_federation(
     if quantization := _find_quantization(job, get_plans(rounds[-1].standing)):
         origin["quantization"] = quantization
     metrics["run.seconds"] = round(seconds, 3)
-    run_key = sha256_json(dump_for_run_key(job))
-    lineage = {"kind": "adapter", "base": dict(setup.base), "parents": (), "run_key": run_key, "origin": origin}
-    details: dict[str, Any] = {"adapter": str(adapter), "round": best_round, "rounds": len(rounds), **lineage}
-    if intervals:
-        details["intervals"] = intervals
+    details = FederationDetails(
+        kind="adapter",
+        adapter=str(adapter),
+        base=dict(setup.base),
+        run_key=sha256_json(dump_for_run_key(job)),
+        origin=origin,
+        round=best_round,
+        rounds=len(rounds),
+        intervals=intervals,
+    ).to_json()
     artifact = None
     if job.job.output is not None and job.job.output.registry:
         # No site has trained the aggregate, and none may send its rows, so there is no probe.

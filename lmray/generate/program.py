@@ -21,6 +21,7 @@ from lmray.generate.synthesis import DROPPED, has_current_rows, keep_edited_rows
 from lmray.generate.worker import open_shard_store, start_worker
 from lmray.job import BatchJob, SynthesizeJob
 from lmray.job.stored import write_stored_job
+from lmray.result_details import BatchDetails
 from lmray.scheduling.resources.cuda import select_device
 from lmray.store.metrics.display import ProgressDisplay
 from lmray.store.metrics.events import EventLog
@@ -157,7 +158,7 @@ def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardReco
     digest = sha256_json([entry["sha256"] for _, entry in sorted(files.items())])
     planned = plan.to_json()
     header = {"run": job.name, "run_key": plan.run_key, "model": planned["model"], "adapters": planned["adapters"]}
-    details: dict[str, Any] = {"answers": str(output), "digest": digest}
+    details = BatchDetails(answers=str(output), digest=digest)
     if isinstance(job, SynthesizeJob):
         started = time.time()
         counts, details = write_rows(job, plan, open_shard_store(job, plan).read_rows(), metrics)
@@ -169,8 +170,8 @@ def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardReco
     status = "succeeded"
     if metrics["generate.errors"]:  # the rows that a synthesis filters out are no errors
         status = "failed"
-        details["failed"] = [_describe_failed_rows(job, metrics)]
-    result = Result(status, str(folder), metrics=metrics, seconds=seconds, details=details)
+        details = replace(details, failed=[_describe_failed_rows(job, metrics)])
+    result = Result(status, str(folder), metrics=metrics, seconds=seconds, details=details.to_json())
     RunFolder(folder).write_result(result.to_json())
     return result
 

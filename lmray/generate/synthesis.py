@@ -59,7 +59,7 @@ logger = get_logger(__name__)
 
 def write_rows(
     job: SynthesizeJob, plan: GeneratePlan, outputs: Iterable[OutputRow], spent: Mapping[str, float]
-) -> tuple[dict[str, float], dict[str, Any]]:
+) -> tuple[dict[str, float], BatchDetails]:
     """Writes the kept and the dropped rows and the report; returns the result's further metrics and details. `outputs`
     are the teacher's completions, `spent` their metrics. Raises DataError if no row is kept, and rewards' errors."""
     prompts, tokenizer = _read_prompts(job, plan)
@@ -94,10 +94,14 @@ def write_rows(
         hint = f"see {folder / DROPPED}; other `filters` reuse the completions, other prompts need `--restart`"
         raise DataError(f"run `{job.name}`", found, hint=hint)
     write_atomic(folder / ROWS, _to_jsonl(kept))
-    details = {"data": str(folder / ROWS), "data_sha256": sha256_file(folder / ROWS), "dropped": reasons}
-    if servers:
-        details["servers"] = servers
-    return metrics, details | {"selection": _get_selection(plan)}
+    details = BatchDetails(
+        data=str(folder / ROWS),
+        data_sha256=sha256_file(folder / ROWS),
+        selection=_get_selection(plan),
+        dropped=reasons,
+        servers=servers,
+    )
+    return metrics, details
 
 
 def _get_selection(plan: GeneratePlan) -> str:

@@ -4,16 +4,26 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from lmray.common.redaction import redact
 from lmray.context import Result
+from lmray.errors import LmrayError
 from lmray.launcher.failures import FAILURE_ATTRIBUTE
 from lmray.launcher.state import Returned
 from lmray.launcher.tracker import get_reporter, observing_messages
 from lmray.result_details import Details
+from lmray.store.run_folder import RunFolder
+from lmray.store.runs.listing import parse_file
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import to_json
+from lmray.store.storage.store import open_store
+
+if TYPE_CHECKING:
+    from lmray.job import Job
 
 MAX_KEPT_WARNINGS = 50
 """How many of a run's warnings its result gets. A long run may warn at every step."""
@@ -43,8 +53,8 @@ def collect_warnings() -> Iterator[list[str]]:
         LOGGED.reset(token)
 
 
-def add_warnings(result: Result, logged: Sequence[str]) -> Result:
-    """Adds the `logged` warnings to the result's own, also in the job's record, from which a client reads them."""
+def add_warnings(job: Job, result: Result, logged: Sequence[str]) -> Result:
+    """Adds the `logged` warnings to the result's own, also in the job's record and in its run, for later readers."""
     details = Details.from_json(result.details)
     known = [*details.warnings, *details.plan_warnings]
     # A worker's warning may be logged with its rank or trial before it.
@@ -54,4 +64,17 @@ def add_warnings(result: Result, logged: Sequence[str]) -> Result:
 
     result = replace(result, details={**result.details, "warnings": [*details.warnings, *added]})
     get_reporter()(Returned(result.to_json()))
+    if result.status in ("succeeded", "failed"):  # else this attempt has written no result
+        with suppress(LmrayError, OSError):  # the run has its result, and the log has the warnings
+            _store_warnings(job, result)
     return result
+
+
+def _store_warnings(job: Job, result: Result) -> None:
+    store = open_store(job.storage)
+    key = f"runs/{job.name}/{RunFolder.RESULT}"
+    with open_run_storage(job).write_lock():
+        stored = parse_file(key, store.get(key) or b"")
+        if stored.get("seconds") == result.to_json()["seconds"]:  # else another job has ended here meanwhile
+            stored.setdefault("details", {})["warnings"] = result.details["warnings"]
+            store.put(key, to_json(stored).encode())

@@ -27,6 +27,7 @@ from lmray.evaluate.metric_table import (
     format_name,
     format_table,
     list_compared_metrics,
+    list_seen_warnings,
 )
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.result_details import (
@@ -55,8 +56,6 @@ LABEL_WIDTH = 10
 MAX_SCORES = 5
 MAX_WARNINGS = 3
 MAX_WARNING_LINES = 3
-LEAK_PHRASES = ("validation rows have a prompt that also occurs in training", "validation rows were trained on by")
-"""They mark the warnings of a training's plan that name the cause of `SEEN_ROWS`."""
 TONES: dict[str, Tone] = {
     "succeeded": "good",
     "already-done": "good",
@@ -615,26 +614,10 @@ def _advise_against_promotion(result: Result) -> str | None:
 def _list_warnings(result: Result) -> list[str]:
     """Each warning once. Those about held-out rows that a model was trained on come first."""
     details = EvaluationDetails.from_json(result.details)  # a training has no `seen_rows`
-    planned = details.plan_warnings
-    logged = [text for text in details.warnings if not _is_foreseen(text, planned)]
-    logged += planned
-
-    leaks = []
-    for label, count in details.seen_rows.items():
-        if count:
-            own = [text for text in logged if f"`{label}` was trained on " in text]
-            leaks += own or [f"{label} was trained on {count:,.0f} of the held-out rows"]
+    leaks = list_seen_warnings(details.seen_rows, details.rows)
     if not details.seen_rows and (count := result.metrics.get(SEEN_ROWS)):
-        own = [text for text in logged if any(phrase in text for phrase in LEAK_PHRASES)]
-        leaks += own or [f"the model was trained on {count:,.0f} of the held-out rows"]
-    return list(dict.fromkeys([*leaks, *logged]))
-
-
-def _is_foreseen(warning: str, planned: Sequence[str]) -> bool:
-    """Whether `warning` is that of an evaluation about unscored labels, and one of the `planned` warnings, which also
-    has a remedy, names the same labels."""
-    labels = warning.partition(" scored rows has the label ")[2].rpartition(", which")[0]
-    return bool(labels) and any(f" row has the label {labels}" in text for text in planned)
+        leaks = details.leak_warnings or [f"the model was trained on {count:,.0f} of the held-out rows"]
+    return list(dict.fromkeys([*leaks, *details.warnings, *details.plan_warnings]))
 
 
 def _list_outputs(result: Result, access: Access | None) -> list[Line]:

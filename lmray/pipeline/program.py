@@ -36,7 +36,7 @@ from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecor
 from lmray.pipeline.resolve import download_named_folders, prefix_overrides, resolve_references, step_job
 from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
 from lmray.programs import JobRunner
-from lmray.result_details import EvaluationDetails
+from lmray.result_details import EvaluationDetails, PipelineDetails
 from lmray.store.metrics.names import METRICS
 from lmray.store.metrics.page import (
     Cell,
@@ -274,14 +274,14 @@ class _Pipeline:
         artifact = next((record.gives["artifact"] for record in succeeded if "artifact" in record.gives), None)
         metrics: Mapping[str, float] = next((record.metrics for record in succeeded if record.metrics), {})
         seconds = time.time() - self._started
-        details: dict[str, Any] = {"steps": {name: record.to_json() for name, record in steps.items()}}
-        if failures := [f"{name}: {text}" for name, record in steps.items() for text in record.failures]:
-            details["failed"] = failures
-        if intervals := {name: found for name, record in steps.items() if (found := _read_intervals(record))}:
-            details["intervals"] = intervals
+        details = PipelineDetails(
+            steps={name: record.to_json() for name, record in steps.items()},
+            failed=[f"{name}: {text}" for name, record in steps.items() for text in record.failures],
+            intervals={name: found for name, record in steps.items() if (found := _read_intervals(record))},
+        )
         if status == SUCCEEDED and not self._has_run_step:
             status = "already-done"
-        result = Result(status, str(self._ctx.folder), artifact, metrics, seconds, details)
+        result = Result(status, str(self._ctx.folder), artifact, metrics, seconds, details.to_json())
         write_report(self._ctx.folder, self._job, steps)
         RunFolder(self._ctx.folder).write_result(result.to_json())
         return result

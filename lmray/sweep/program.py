@@ -14,9 +14,9 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -30,6 +30,7 @@ from lmray.errors import ArtifactError, LmrayError
 from lmray.job import EvaluateJob, SweepJob
 from lmray.job.inputs import pin_current_versions
 from lmray.job.stored import write_stored_job
+from lmray.result_details import SweepDetails
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.display import display_polled
 from lmray.store.metrics.names import ANSWER_SHARES
@@ -295,14 +296,16 @@ def _finalize(
     if artifact is not None and weights is not None:  # the registered weights may come from a second training
         metrics = {name: weights.metrics[name] for name in metrics}
         scored = weights
-    if scored is not None and ANSWER_SHARES.keys() & scored.metrics.keys():
-        details["answer_shares"] = {name: scored.metrics[name] for name in ANSWER_SHARES if name in scored.metrics}
+    if scored is not None:
+        shares = {name: scored.metrics[name] for name in ANSWER_SHARES if name in scored.metrics}
+        details = replace(details, answer_shares=shares)
     if is_complete and scored is not None:
-        details |= _describe_answer(job, folder, trials, scored, metrics)
+        details = _add_answer(details, job, folder, trials, scored, metrics)
         if stop_reason == "time budget" and job.search_fraction is not None and not list_carried_trials(job, trials):
             found = "`time_budget_s` was spent before a rate from the sample had started on all rows"
-            details.setdefault("warnings", []).append(f"{found}; with a larger budget, the sweep continues.")
-    result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
+            warning = f"{found}; with a larger budget, the sweep continues."
+            details = replace(details, warnings=[*details.warnings, warning])
+    result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details.to_json())
     if is_complete:  # this file marks the sweep as finished, so it comes last
         RunFolder(folder).write_result(result.to_json())
     return result
@@ -317,55 +320,58 @@ def _make_no_weights_error(job: SweepJob, folder: Path, best: Trial) -> LmrayErr
 
 def _summarize_result(
     job: SweepJob, trials: Sequence[Trial], best: Trial | None
-) -> tuple[dict[str, float], dict[str, Any]]:
+) -> tuple[dict[str, float], SweepDetails]:
     """The result's `metrics` and `details`, which describe the best trial, the baseline and the failures."""
     # A pipeline's gate may name the job's own metric before the plan has chosen another objective.
     names = list(dict.fromkeys([*list_shown_metrics(job, trials), job.job.best_metric]))
     metrics = {}
-    details: dict[str, Any] = {"trials": len(trials)}
+    details = SweepDetails(trials=len(trials))
     if best is not None:
         metrics = {name: best.metrics[name] for name in names if name in best.metrics}
-        details["best"] = best.id
-        details["values"] = dict(best.values)
+        details = replace(details, best=best.id, values=redact_urls(dict(best.values)))
     if list_failed(trials):
-        details |= summarize_failures(job, trials)
+        failed = redact_urls(summarize_failures(job, trials))
+        details = replace(details, failures=failed["failures"], unknown=failed["unknown"])
 
     baseline = find_baseline(job, trials)
     if baseline is not None:
         baseline_metrics = {name: baseline.metrics[name] for name in names if name in baseline.metrics}
-        details["baseline"] = {"trial": baseline.id, "metrics": baseline_metrics}
-    return metrics, redact_urls(details)
+        details = replace(details, baseline={"trial": baseline.id, "metrics": baseline_metrics})
+    return metrics, details
 
 
-def _describe_answer(
-    job: SweepJob, folder: Path, trials: Sequence[Trial], scored: Trial, metrics: Mapping[str, float]
-) -> dict[str, Any]:
-    """The details that a finished sweep's summary shows. `scored` is the run that has the result's `metrics`."""
+def _add_answer(
+    details: SweepDetails,
+    job: SweepJob,
+    folder: Path,
+    trials: Sequence[Trial],
+    scored: Trial,
+    metrics: Mapping[str, float],
+) -> SweepDetails:
+    """Adds what a finished sweep's summary shows. `scored` is the run that has the result's `metrics`."""
     summary = summarize_sweep(job, trials)
     intervals = {}
     for name in metrics:
         if name.startswith("eval.") and (interval := estimate_own_interval(folder, scored, name)):
             intervals[name] = asdict(interval)
 
-    details: dict[str, Any] = {"conclusion": summary.sentence, "intervals": {"tuned": intervals}}
-    if warnings := [note.removeprefix(WARNING) for note in summary.notes if note.startswith(WARNING)]:
-        details["warnings"] = warnings
-    return details
+    warnings = [note.removeprefix(WARNING) for note in summary.notes if note.startswith(WARNING)]
+    return replace(details, conclusion=summary.sentence, intervals={"tuned": intervals}, warnings=warnings)
 
 
 def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float) -> Result:
     """Fits and writes a learning curve, whose trials differ in the amount of training data. Registers nothing."""
     trials = read_trials(folder)
-    details: dict[str, Any] = {"trials": len(trials)}
+    details = SweepDetails(trials=len(trials))
     if stop_reason == "interrupt":
-        return Result("stopped", str(folder), seconds=time.monotonic() - started, details=details)
+        return Result("stopped", str(folder), seconds=time.monotonic() - started, details=details.to_json())
 
     curve = read_curve(job, folder, trials)
-    details["curve"] = curve.to_json()
+    details = replace(details, curve=curve.to_json())
     metrics = {curve.metric: curve.fit.points[-1].value}  # the value with the most data
-    write_curve(folder, job.name, details["curve"])
+    write_curve(folder, job.name, curve.to_json())
 
-    result = Result("succeeded", str(folder), None, metrics, time.monotonic() - started, details)
+    result = Result("succeeded", str(folder), None, metrics, time.monotonic() - started, details.to_json())
     RunFolder(folder).write_result(result.to_json())
     return result
 

@@ -335,8 +335,8 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     """The targets, the held-out data and the memory and time for generation."""
     from lmray.data.examples import read_examples
     from lmray.data.retrieval import read_retrieval_examples
+    from lmray.evaluate.metric_table import describe_seen
     from lmray.evaluate.program import find_length_warning, prepare_evaluation
-    from lmray.evaluate.seen_rows import describe_seen
     from lmray.evaluate.servers import list_server_targets
     from lmray.models.pooling.spec import require_pooling_task
 

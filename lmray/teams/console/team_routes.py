@@ -46,8 +46,6 @@ PREVIEW_READER = "lmray.teams.console.preview:preview_file"
 PREVIEW_TIMEOUT_S = 60.0
 MAX_PREVIEWS = 2
 """Child processes that read files at the same time."""
-_SHOWN_ELSEWHERE = re.compile(r"bad rows skipped: |\d+ rows have an empty completion|unused: ")
-"""Warnings that the summary has as `bad_rows` and `unused_columns`."""
 
 
 class TeamRoutes:
@@ -233,11 +231,12 @@ def summarize_validation(validation: Validation) -> dict[str, Any]:
     report = validation.report
     data = validation.report["data"]
     empty = [f"{where}: the answer is empty" for where in data["findings"]["empty_rows"]]
+    empty += [f"{where}: the prompt is empty" for where in data["findings"].get("without_input", ())]
     return {
         "rows": data["row_counts"],
         "bad_rows": [*data.get("bad_rows", {}).get("named", ()), *empty],
         "unused_columns": [name for names in data["findings"]["unused_columns"].values() for name in names],
-        "warnings": [warning for warning in validation.warnings if not _SHOWN_ELSEWHERE.match(warning)],
+        "warnings": [warning for warning in validation.warnings if warning not in validation.row_warnings],
         "examples": report["examples"],
         "steps": report["steps"],
         "seconds": report["preflight"]["total_seconds"],

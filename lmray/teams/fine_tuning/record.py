@@ -58,6 +58,8 @@ class Validation(StoredDocument):
     """The output of `lmray check --json`."""
     lines: list[str] = Field(default_factory=list)
     warnings: list[str] = Field(default_factory=list)
+    row_warnings: list[str] = Field(default_factory=list)
+    """Those of `warnings` that name unused rows and columns, which `report` has too."""
     hyperparameters: dict[str, Any] = Field(default_factory=dict)
     """The request's, with a number for each `auto`."""
     held_out: list[dict[str, Any]] = Field(default_factory=list)

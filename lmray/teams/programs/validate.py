@@ -8,7 +8,7 @@ import re
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from itertools import islice
@@ -26,7 +26,7 @@ from lmray.teams.fine_tuning.record import FineTuningRecord, JobError, Validatio
 from lmray.teams.programs.inputs import JobInputs
 
 if TYPE_CHECKING:
-    from lmray.job import TrainJob
+    from lmray.data.base import Example
 
 NUM_EXAMPLES = 3
 NUM_HELD_OUT = 50
@@ -79,15 +79,15 @@ def validate(
         found = f"the longest row has {longest} tokens, and this endpoint serves {record.served_length}"
         warnings.append(f"{found} for prompt and answer together: shorten the rows, or ask its operator for more")
 
-    for label, text in _split_lines(report.lines):
-        if label in HIDDEN_LABELS:
-            continue
-        line = text if label == "warning" else f"{label}: {text}"
-        line = inputs.redact(line)[:MAX_MESSAGE_CHARS]
+    for label, line in _format_lines(report.lines, inputs):
         if label in WARNING_LABELS:
             warnings.append(line)
-        else:
+        elif label not in HIDDEN_LABELS:
             lines.append(line)
+
+    examples = import_module("lmray.train.planning.prepare").prepare_training(draft.job).examples
+    data_facts = import_module("lmray.train.planning.data_facts")
+    unused = [*data_facts.describe_skipped(examples), *data_facts.describe_unread(report.value["data"]["findings"])]
 
     # The round trip through JSON turns values such as paths into strings, which can be redacted.
     plain_report = json.loads(json.dumps(report.value, default=str))
@@ -96,15 +96,18 @@ def validate(
         report=_redact_tree(plain_report, inputs),
         lines=lines,
         warnings=warnings,
+        row_warnings=[line for _, line in _format_lines(unused, inputs)],
         hyperparameters=draft.hyperparameters,
-        held_out=list(islice(_read_held_out(draft.job, inputs), NUM_HELD_OUT)),
+        held_out=list(islice(_read_held_out(examples.eval, inputs), NUM_HELD_OUT)),
     )
 
 
-def _split_lines(lines: list[str]) -> Iterator[tuple[str, str]]:
-    """The label and the text of each of the check's lines, with its indented continuation."""
+def _format_lines(lines: list[str], inputs: JobInputs) -> Iterator[tuple[str, str]]:
+    """The label of each of the check's lines, and the line for a client, with its indented continuation."""
     for line in re.sub(r"\n +", "; ", "\n".join(lines)).splitlines():
-        yield line[:LABEL_WIDTH].strip(), line[LABEL_WIDTH:]
+        label = line[:LABEL_WIDTH].strip()
+        text = line[LABEL_WIDTH:]
+        yield label, inputs.redact(text if label == "warning" else f"{label}: {text}")[:MAX_MESSAGE_CHARS]
 
 
 def _redact_tree(value: object, inputs: JobInputs) -> Any:
@@ -115,10 +118,9 @@ def _redact_tree(value: object, inputs: JobInputs) -> Any:
     return inputs.redact(value) if isinstance(value, str) else value
 
 
-def _read_held_out(job: TrainJob, inputs: JobInputs) -> Iterator[dict[str, Any]]:
+def _read_held_out(examples: Iterable[Example], inputs: JobInputs) -> Iterator[dict[str, Any]]:
     """The validation rows that can be sent as a chat request."""
-    prepare_training = import_module("lmray.train.planning.prepare").prepare_training
-    for example in prepare_training(job).examples.eval:
+    for example in examples:
         if example.messages and not example.images and example.num_chars <= MAX_HELD_OUT_CHARS:
             yield {
                 "where": inputs.redact(example.where),

@@ -20,7 +20,7 @@ from lmray.context import Result, RunContext
 from lmray.data.chat.template import SYSTEM
 from lmray.data.splitting.fingerprints import encode_fingerprints
 from lmray.errors import ArtifactError
-from lmray.evaluate.baseline_report import Baselines
+from lmray.evaluate.baseline_report import Baselines, list_outcomes
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
 from lmray.evaluate.confidence import TaskScores, deltas_json, estimate_interval_from_sums, summarize_uncertainty
 from lmray.evaluate.error_ranking import RowValues, average_by_row, rank_rows, save_errors
@@ -36,6 +36,7 @@ from lmray.job.best_metric import find_task
 from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.load import read_stop_token_ids
 from lmray.models.registration import NOT_COMPARED, Candidate, Verification, register_model, verify_model
+from lmray.result_details import Details, Intervals, TrainingDetails
 from lmray.store.artifacts.artifact import UNQUANTIZED, Artifact, Artifacts, name_unquantized
 from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores, is_score, make_digest
 from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE
@@ -59,9 +60,10 @@ from lmray.train.ending.frozen_embedder import is_frozen_as_good, keep_frozen_em
 from lmray.train.ending.handover import AttemptTimes
 from lmray.train.ending.result_validation import drops_quantization, is_qlora, must_validate_again
 from lmray.train.guards.interrupts import throttle
+from lmray.train.planning.data_facts import describe_overlap
 from lmray.train.planning.facts import dump_facts
 from lmray.train.planning.preflight import compute_cost
-from lmray.train.planning.seen_rows import list_parents, list_trained
+from lmray.train.planning.seen_rows import find_seen_warnings, list_parents, list_trained
 from lmray.train.record import FROZEN, RESULT_DIGESTS
 from lmray.train.reporting.report import write_report
 from lmray.train.saving.trained import TrainedModel
@@ -102,7 +104,7 @@ def evaluate_and_register(run: TrainedRun, clock: AttemptTimes) -> Result:
     if job.quantize:
         try:
             quantize_final_model(run, trained)
-            verifications[job.result_folder] = _verify(run, Candidate.from_details(details))
+            verifications[job.result_folder] = _verify(run, Candidate.from_details(details.to_json()))
         except ArtifactError as error:
             if _registers(job):  # what was trained is registered all the same
                 unquantized = _register(run, kept, verifications[job.artifact_kind], is_result=False)
@@ -119,7 +121,7 @@ def evaluate_and_register(run: TrainedRun, clock: AttemptTimes) -> Result:
     if is_frozen_as_good(run, trained, evaluations):
         evaluations = keep_frozen_embedder(run, trained, evaluations)
         result_folder = FROZEN
-        frozen = Candidate.from_details(_collect_details(run, {}, FROZEN))
+        frozen = Candidate.from_details(_collect_details(run, {}, FROZEN).to_json())
         verifications[FROZEN] = _verify(run, frozen)
     baselines = score_baselines(run, evaluations)
 
@@ -277,23 +279,27 @@ def _save_result(
 
     error_sheets = save_validation_errors(run, evaluations, metrics)  # it may add a warning to the details
     details = _collect_details(run, evaluations, result_folder)
-    if error_sheets:
-        details["error_sheets"] = error_sheets
+    origin = {**details.origin, "score_digests": _hash_scores(run, metrics, evaluations)}
+    if "quantization" in origin:
+        origin["scored_on"] = UNQUANTIZED if trained.has_left_quantized_base else job.model.quantization
+    details = replace(
+        details,
+        origin=origin,
+        error_sheets=error_sheets,
+        baselines=baselines or {},
+        has_quantized_scores=drops_quantization(job) and trained.load_quantized is None,
+    )
     if run.ctx.has_report:
-        details |= save_training_groups(run, evaluations, metrics)
-        _add_validation_intervals(details, folder, metrics)
-    details["origin"]["score_digests"] = _hash_scores(run, metrics, evaluations)
-    if baselines is not None:
-        details["baselines"] = baselines
-    if drops_quantization(job) and trained.load_quantized is None:
-        details["has_quantized_scores"] = True
-    if "quantization" in details["origin"]:
-        details["origin"]["scored_on"] = UNQUANTIZED if trained.has_left_quantized_base else job.model.quantization
+        grouped = save_training_groups(run, evaluations, metrics)
+        intervals = _add_validation_intervals(details.intervals, folder, metrics)
+        details = replace(details, groups=grouped.groups, group_problems=grouped.group_problems, intervals=intervals)
     metrics["model.bytes"] = _count_model_bytes(folder / result_folder)
 
     ref = None
     if _registers(job):
-        candidate = Candidate.from_details(details)
+        candidate = Candidate.from_details(details.to_json())
+        if baselines is not None and baselines["scores"]:  # the version outlives its run
+            candidate = replace(candidate, origin={**origin, "baselines": list_outcomes(baselines, "tuned")})
         if job.quantize:  # what was trained becomes an artifact too, and the parent of the quantized model
             kept = _make_kept_candidate(job, folder, details)
             parent = _register(run, kept, verifications[job.artifact_kind], is_result=False)
@@ -304,7 +310,7 @@ def _save_result(
     elif run.ctx.uploads_checkpoints:
         write_json(folder / RESULT_DIGESTS, with_format({"files": folder_digests(folder / result_folder)}))
 
-    result = Result("succeeded", str(folder), ref, metrics, time.time() - clock.started, details)
+    result = Result("succeeded", str(folder), ref, metrics, time.time() - clock.started, details.to_json())
     if run.ctx.has_report:
         write_report(folder, result)
     RunFolder(folder).write_result(result.to_json())  # marks the run as finished
@@ -340,7 +346,7 @@ def _hash_scores(
     """The digest of each score among `metrics`. Those that an evaluation job measures too get the same digest there."""
     job = run.job
     prepared = run.prepared
-    held_out = get_held_out(prepared)
+    held_out = get_held_out(run.prepared)
     own = set(list_validation_metrics(job.method))  # the evaluation of a reopened model has them too
     if job.method.rollout_config is not None:
         own |= {name.replace("eval.", "base.") for name in own if name != "eval.loss"}
@@ -367,29 +373,44 @@ def _hash_scores(
     return digests
 
 
-def _collect_details(run: TrainedRun, evaluations: Mapping[str, TargetResult], result_folder: str) -> dict[str, Any]:
-    """The `details` of the run's result: where the model is, what it was made from, and how the run went."""
+def _collect_details(run: TrainedRun, evaluations: Mapping[str, TargetResult], result_folder: str) -> TrainingDetails:
+    """Where the model is, what it was made from, and how the run went."""
     job = run.job
     kind = "model" if job.quantize else job.artifact_kind
-    details: dict[str, Any] = {
-        kind: str(run.ctx.folder / result_folder),
-        "kind": kind,
-        "base": {name: value for name, value in dump_facts(run.plan.model).items() if name in BASE_MODEL_FIELDS},
-        "parents": list_parents(job, run.prepared),
-        "run_key": run.plan.run_key,
-        "micro_batch": run.micro_batch,
-    }
-    if job.quantize:
-        details["quantize"] = job.quantization_settings
-    if result_folder == FROZEN:
-        details["is_frozen"] = True
-    if job.method.prunes:
-        details["is_pruned"] = True
-    if early_stop := describe_early_stop(job, run.state, run.plan.steps):
-        details["early_stop"] = early_stop
-    if run.warnings:
-        details["warnings"] = redact_urls(list(dict.fromkeys(run.warnings)))
+    path = str(run.ctx.folder / result_folder)
+    details = TrainingDetails(
+        kind=kind,
+        adapter=path if kind == "adapter" else "",
+        model=path if kind == "model" else "",
+        base={name: value for name, value in dump_facts(run.plan.model).items() if name in BASE_MODEL_FIELDS},
+        parents=list_parents(job, run.prepared),
+        run_key=run.plan.run_key,
+        origin=_describe_origin(run),
+        quantize=job.quantization_settings if job.quantize else None,
+        is_frozen=result_folder == FROZEN,
+        is_pruned=job.method.prunes,
+        micro_batch=run.micro_batch,
+        early_stop=describe_early_stop(job, run.state, run.plan.steps) or "",
+        peak_memory_bytes_by_worker=list(run.record.peak_memory_bytes),
+        warnings=redact_urls(list(dict.fromkeys(run.warnings))),
+    )
 
+    scores = {label: evaluation.task_scores for label, evaluation in evaluations.items()}
+    if not run.ctx.has_report:  # nobody reads the summary of a trial or a site, so neither pays for its own intervals
+        return replace(details, deltas=deltas_json(scores))
+    uncertainty = summarize_uncertainty(scores)
+    return replace(
+        details,
+        intervals=uncertainty["intervals"],
+        deltas=uncertainty["deltas"],
+        plan_warnings=redact_urls(list(run.plan.warnings)),
+        leak_warnings=redact_urls([*describe_overlap(run.plan.data.findings), *find_seen_warnings(run.plan.data.seen)]),
+    )
+
+
+def _describe_origin(run: TrainedRun) -> dict[str, Any]:
+    """What the artifact records of its data."""
+    job = run.job
     origin = {
         "datasets": run.prepared.examples.findings.get("commits"),
         "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
@@ -405,28 +426,21 @@ def _collect_details(run: TrainedRun, evaluations: Mapping[str, TargetResult], r
     }
     if job.artifact_kind == "adapter" and not drops_quantization(job):
         origin["quantization"] = job.model.quantization
-    details["origin"] = {name: value for name, value in origin.items() if value}
-    details["peak_memory_bytes_by_worker"] = list(run.record.peak_memory_bytes)
-
-    scores = {label: evaluation.task_scores for label, evaluation in evaluations.items()}
-    if run.ctx.has_report:
-        details |= summarize_uncertainty(scores)
-        if run.plan.warnings:
-            details["plan_warnings"] = redact_urls(list(run.plan.warnings))
-    else:  # nobody reads the summary of a trial or a site, so neither pays for a bootstrap of its own scores
-        details["deltas"] = deltas_json(scores)
-    return details
+    return {name: value for name, value in origin.items() if value}
 
 
-def _add_validation_intervals(details: dict[str, Any], folder: Path, metrics: Mapping[str, float]) -> None:
+def _add_validation_intervals(
+    by_label: Mapping[str, Intervals], folder: Path, metrics: Mapping[str, float]
+) -> dict[str, Intervals]:
     """Adds the intervals of the scores that the method measures and no task does, such as preference accuracy."""
-    intervals = details["intervals"].setdefault("tuned", {})
+    intervals = dict(by_label.get("tuned", {}))
     for name, value in metrics.items():
         if not name.startswith("eval.") or name in intervals:
             continue
         values_N2 = read_example_values(folder, name)
         if values_N2 is not None and (interval := estimate_interval_from_sums(name, value, values_N2)):
             intervals[name] = asdict(interval)
+    return {**by_label, "tuned": intervals}
 
 
 def _count_model_bytes(folder: Path) -> int:
@@ -434,11 +448,11 @@ def _count_model_bytes(folder: Path) -> int:
     return sum(path.stat().st_size for path in files)
 
 
-def _make_kept_candidate(job: TrainJob, folder: Path, details: Mapping[str, Any]) -> Candidate:
+def _make_kept_candidate(job: TrainJob, folder: Path, details: TrainingDetails) -> Candidate:
     """What the run in `folder` has saved before any `output.quantize`."""
-    return Candidate.from_details(
-        {**details, "kind": job.artifact_kind, job.artifact_kind: folder / job.artifact_kind, "quantize": None}
-    )
+    path = str(folder / job.artifact_kind)
+    kept = replace(details, kind=job.artifact_kind, adapter=path, model=path, quantize=None)
+    return Candidate.from_details(kept.to_json())
 
 
 def _register(
@@ -474,7 +488,7 @@ def _register(
 
 def save_training_groups(
     run: TrainedRun, evaluations: Mapping[str, TargetResult], metrics: Mapping[str, float]
-) -> dict[str, object]:
+) -> Details:
     """`save_group_scores` for the final `evaluations` of a run, whose result has `metrics`."""
     targets: dict[str, TaskScores] = {}
     if "base" in evaluations:
@@ -532,7 +546,7 @@ def _rank_validation_rows(run: TrainedRun, result: TargetResult, metrics: Mappin
 
     headline = choose_headline_metric(metrics, job.train.metric_for_best_model)
     preferred = headline and headline.removeprefix("eval.")
-    return rank_rows(result, get_held_out(prepared), job.evaluate, values=values, preferred=preferred)
+    return rank_rows(result, get_held_out(run.prepared), job.evaluate, values=values, preferred=preferred)
 
 
 def _read_validation_values(run: TrainedRun, metrics: Mapping[str, float]) -> RowValues:

@@ -70,7 +70,7 @@ def _evaluate(
     evaluate_model(
         parallel.model,
         run.prepared.tokenizer,
-        get_held_out(run.prepared),
+        get_held_out(run.prepared, run.plan.data.labels),
         job.evaluate.model_copy(update={"tasks": tasks}),
         adapter=adapter,
         loss_batch_size=run.micro_batch,

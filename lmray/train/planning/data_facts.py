@@ -286,15 +286,19 @@ def _describe_empty_rows(findings: Mapping[str, Any], dropped: Mapping[str, int]
         yield f"{empty} rows have an empty prompt and are dropped: {named}"
 
 
-def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iterator[str]:
-    yield from _describe_empty_rows(findings, counts["dropped"])
-    for source in findings.get("promptless", ()):
-        yield f"{source}: every prompt is empty; if the model should see an input, name its column in `mapping`"
-    if findings["overlap"]:
+def describe_overlap(findings: Mapping[str, Any] | None) -> Iterator[str]:
+    if findings is not None and findings["overlap"]:
         hint = "their scores will be too good"
         if findings.get("is_split_by_position"):
             hint = "`data.eval.by_content=true` keeps such rows on one side"
         yield f"{findings['overlap']} validation rows have a prompt that also occurs in training; {hint}"
+
+
+def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iterator[str]:
+    yield from _describe_empty_rows(findings, counts["dropped"])
+    for source in findings.get("promptless", ()):
+        yield f"{source}: every prompt is empty; if the model should see an input, name its column in `mapping`"
+    yield from describe_overlap(findings)
     if counts["escaped"]:
         hint = "`model.split_special_tokens: false` encodes them as tokens"
         yield f"{counts['escaped']} rows hold special tokens in a message, which are encoded as text; {hint}"

@@ -17,15 +17,14 @@ import typer
 from lmray.cli.run import JOB_VARIABLE, format_result, print_result_and_exit, run_to_completion
 from lmray.cli.submit import find_cluster_access, follow_and_exit, print_logs, print_submitted
 from lmray.context import Result
-from lmray.data.label_counts import describe_unmet
 from lmray.errors import DataError, RemoteError, decode_remote_error, encode_error
+from lmray.evaluate.metric_table import list_seen_warnings
 from lmray.launcher.summary import StoreAccess, summarize
 from lmray.launcher.tracker import reporting_to
 from lmray.on_ray.dashboard.serve_state import AdapterStatus, DeploymentStatus, EndpointStatus
 from lmray.on_ray.jobs.submission import MISSING_PACKAGE_HINT
 from lmray.store.storage.target import SavedCluster
-from lmray.train.planning.data_facts import _describe_findings
-from lmray.train.planning.label_facts import _find_gaps
+from lmray.train.planning.data_facts import describe_overlap
 from lmray.train.planning.seen_rows import find_seen_warnings
 
 ADDRESS = "http://head:8265"
@@ -151,40 +150,27 @@ def test_an_evaluation_of_many_targets_has_a_row_for_each_and_its_regressions():
     text = describe_run(Result("failed", "/store/runs/e", details=details))
     assert "version-4 1 [0.839, 1] +1 [+0.678, +1]" in text
     assert "eval.f1 fell" in text
-    assert "version-1 was trained on 7" in text
+    assert "`version-1` was trained on 7" in text
     assert text.endswith("/store/runs/e/comparison.html")
 
 
 def test_seen_rows_are_named_once_and_before_other_warnings():
-    warnings = ["one", "two", "three", "`router` was trained on 180 of the 200 rows, so its scores are too good"]
-    text = describe_run(replace(TRAINED, details={"seen_rows": {"router": 180}, "warnings": warnings}))
+    warnings = ["one", "two", "three", *list_seen_warnings({"router": 180}, 200)]
+    text = describe_run(replace(TRAINED, details={"seen_rows": {"router": 180}, "rows": 200, "warnings": warnings}))
     assert text.count("was trained on") == 1
     assert "too good" in text
     assert "and 1 more" in text
 
 
 def test_a_trainings_leak_gives_one_warning_which_comes_first():
-    findings = {"overlap": 7, "unused_columns": {}}
-    overlap = list(_describe_findings(findings, {"dropped": {}, "escaped": 0}))
+    overlap = list(describe_overlap({"overlap": 7}))
     inherited = find_seen_warnings({"rows": 20, "seen": 7, "inherited": 7, "parents": ["a@1"], "unknown": []})
     for planned in (overlap, inherited, []):
-        details = {"warnings": ["another"], "plan_warnings": planned}
+        details = {"warnings": ["another"], "plan_warnings": planned, "leak_warnings": planned}
         summary = summarize(replace(TRAINED, metrics={"data.seen_rows": 7}, details=details), None)
         leak, other = [line.text for line in summary.lines if line.label == "warning"]
         assert "7 " in leak and other == "another"
         assert not planned or leak == planned[0]
-
-
-def test_a_label_that_the_scores_do_not_cover_gives_one_warning():
-    job = cast("Any", SimpleNamespace(data=SimpleNamespace(eval=SimpleNamespace(split=None))))
-    planned = list(_find_gaps(job, [{"label": "rare", "train": 3, "eval": 0, "scored": 0}]))
-
-    def count_warnings(labels: set[str]) -> int:
-        details = {"warnings": [describe_unmet(labels, ["usual"])], "plan_warnings": planned}
-        return sum(line.label == "warning" for line in summarize(replace(TRAINED, details=details), None).lines)
-
-    assert count_warnings({"usual", "rare"}) == 1
-    assert count_warnings({"usual", "rare", "unused"}) == 2
 
 
 def test_a_sweep_ends_with_baseline_winner_and_values():

@@ -56,7 +56,7 @@ def save_examples(folder, job, examples, **answers):
             scores = task.score(example, text)
             scored.append(ScoredExample(example.completion, text, scores, task.statistics(example, text)))
         targets[target] = [(task, scored)]
-    return save_group_scores(folder, job, EvalData(examples, ()), targets)
+    return save_group_scores(folder, job, EvalData(examples, ()), targets).to_json()
 
 
 def save_sources(folder, sources, answers, **evaluate):
