@@ -26,7 +26,7 @@ from typing import Any
 
 from ray.cluster_utils import Cluster
 
-from lmray.api.runner.kinds import open_data_pool
+from lmray.api.runner.select import open_data_pool
 from lmray.config import Document, decode
 from lmray.data.caching.parallel import use_pool
 from lmray.job import TrainJob

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from lmray.context import WRITER_WAIT_S, LocalContext, Result, RunContext
 from lmray.errors import ConfigError
+from lmray.job_kinds import JOB_KINDS
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import WRITER_LOCK
@@ -26,18 +27,13 @@ class JobRunner(Protocol):
 
 
 def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
-    """Runs the program of `job` in `ctx`, with `options`. The imports are local because they load torch."""
-    if job.kind == "train":
-        from lmray.train.program import train as program
-    elif job.kind == "evaluate":
-        from lmray.evaluate.program import evaluate as program
-    elif job.kind in ("generate", "synthesize"):
-        from lmray.generate.program import run_batch_inference as program
-    else:
+    """Runs the program of `job` in `ctx`, with `options`."""
+    load_program = JOB_KINDS[job.kind].load_program
+    if load_program is None:
         found = f"a `{job.kind}` job cannot run in a single process"
-        hint = "`lmray run` starts it on Ray"
-        raise ConfigError(f"job `{job.name}`", found, allowed="train, evaluate, generate, synthesize", hint=hint)
-    return program(job, ctx, **options)
+        allowed = ", ".join(name for name, kind in JOB_KINDS.items() if kind.load_program)
+        raise ConfigError(f"job `{job.name}`", found, allowed=allowed, hint="`lmray run` starts it on Ray")
+    return load_program()(job, ctx, **options)
 
 
 def run_on_one_rank(job: Job) -> Result:

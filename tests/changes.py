@@ -71,6 +71,7 @@ RELATED = {
     ("lmray/api/", "lmray/store/metrics/display.py", "docs/tutorials/router.ipynb"): ("e2e/test_notebook.py",),
     ("lmray/on_ray/",): ("on_ray/test_*.py", "e2e/test_other_rays.py"),
     ("lmray/cli/", "lmray/__", "lmray/preflight.py"): ("unit/cli/*", "e2e/*"),
+    ("lmray/job_kinds.py",): ("unit/launcher/*", "unit/test_programs.py", "on_ray/test_run.py"),
     ("lmray/plugins.py", "lmray/component_types.py", "lmray/common/libraries.py", "lmray/testing/"): (
         "plugins/*",
         "contracts/*",

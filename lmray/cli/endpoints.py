@@ -12,6 +12,7 @@ from lmray.cli.endpoint_check import check
 from lmray.cli.output import Address, AsJson, Overrides, emit, format_table
 from lmray.cli.run import ConfigArgument
 from lmray.errors import ConfigError
+from lmray.job_kinds import is_endpoint
 
 if TYPE_CHECKING:
     from lmray.on_ray.dashboard.serve_state import DeploymentStatus, EndpointStatus
@@ -80,7 +81,7 @@ def update(
     from lmray.job import load
 
     job = load(config, *(overrides or ()))
-    if job.kind != "serve":
+    if not is_endpoint(job.kind):
         raise ConfigError(config, f"is a job of kind `{job.kind}`", allowed="serve")
     from lmray.on_ray.serve.remote import update_endpoint
 

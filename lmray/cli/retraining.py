@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from lmray.cli.output import CLIENT
 from lmray.common.redaction import REDACTED, redact_urls
 from lmray.errors import DataError, LmrayError
+from lmray.job_kinds import JOB_KINDS
 from lmray.launcher.command_line import COMMAND_KEY, COMMAND_VARIABLE, CommandLine
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ def explain_new_labels(job: Job, command: CommandLine | None, failure: str) -> D
     from lmray.store.runs.changes import join_some
 
     first = re.search(rf"^(?:\s*\d+\. )?(.+): `.*` {UNKNOWN_LABEL}$", failure, re.MULTILINE)
-    if first is None or job.kind not in ("train", "sweep", "federate", "pipeline"):
+    if first is None or not JOB_KINDS[job.kind].trains:
         return None
 
     counts: dict[str, int] = {}

@@ -21,13 +21,25 @@ from typing import TYPE_CHECKING, Any
 from filelock import FileLock
 
 from lmray.errors import ArtifactError, ConfigError, DataError, RunChangedError
+from lmray.job_kinds import JOB_KINDS
 from lmray.scheduling.queue import ResourceRequest
 from lmray.store.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from lmray.config import Config
     from lmray.data.spec import DataSource, DataSpec, EvalData, PromptSpec
-    from lmray.job import EvaluateJob, FederateJob, GenerateJob, Job, PipelineJob, ServeJob, SynthesizeJob, TrainJob
+    from lmray.job import (
+        BatchJob,
+        EvaluateJob,
+        FederateJob,
+        GenerateJob,
+        Job,
+        PipelineJob,
+        ServeJob,
+        SweepJob,
+        SynthesizeJob,
+        TrainJob,
+    )
 
 NUM_ROWS = 200
 """The rows that are read of each source."""
@@ -65,15 +77,14 @@ def check_inputs(job: Job, restart: bool = False) -> None:
         ConfigError: An endpoint's file of keys cannot be read.
         DataError: A source is missing, or its first rows cannot be read.
     """
-    from lmray.job import PipelineJob, ServeJob, SweepJob
+    from lmray.job import SweepJob
     from lmray.job.sweep import check_one_store
 
     if isinstance(job, SweepJob):  # a pipeline gives its steps their store
         check_one_store(job)
-    if isinstance(job, PipelineJob):
-        _check_pipeline(job, restart=restart)
-    elif isinstance(job, ServeJob):
-        _check_endpoint(job)
+    kind = JOB_KINDS[job.kind]
+    if kind.runs_jobs:
+        kind.load_early_check()(job, restart=restart)
     else:
         _check_job(job, _is_never_pending)
 
@@ -83,36 +94,62 @@ def _is_never_pending(source: str) -> bool:
 
 
 def _check_job(job: Job, is_pending: IsPending) -> None:
-    """Checks a job of a kind that can be a pipeline's step."""
-    from lmray.job import EvaluateJob, FederateJob, GenerateJob, SweepJob, SynthesizeJob, TrainJob
-
-    if isinstance(job, FederateJob):
-        _check_federation(job, is_pending)
-    elif isinstance(job, SynthesizeJob):
-        _check_with_choices(job, partial(_check_synthesis, is_pending=is_pending))
-    elif isinstance(job, SweepJob):
-        _check_with_choices(job, lambda sweep: _check_model_and_data(sweep.job, is_pending))
-    elif isinstance(job, TrainJob | EvaluateJob | GenerateJob):
-        _check_with_choices(job, partial(_check_model_and_data, is_pending=is_pending))
+    JOB_KINDS[job.kind].load_early_check()(job, is_pending)
 
 
-def _check_with_choices(job: Any, check: Callable[[Any], None]) -> None:
-    """Calls `check` with `job`. Rows in no known format may be read with the columns that a plan chooses."""
-    from lmray.job import BatchJob, EvaluateJob
+# The checks that `JOB_KINDS` names. Rows in no known format may be read with the columns that a plan chooses.
+
+
+def check_training(job: TrainJob, is_pending: IsPending) -> None:
     from lmray.job.choices import choose_rows
 
     try:
-        check(job)
+        _check_training(job, is_pending)
     except DataError:
-        if isinstance(job, BatchJob):
-            from lmray.generate.choices import choose_for_prompts
+        _check_training(choose_rows(job, splits=False), is_pending)
 
-            job = choose_rows(job, splits=False)
-            check(choose_for_prompts(job).apply(job))
-        elif not isinstance(job, EvaluateJob):
-            check(choose_rows(job, splits=False))
-        elif job.data is not None and not _has_open_columns(job.data):  # else they are those of a version yet to come
+
+def check_sweep(job: SweepJob, is_pending: IsPending) -> None:
+    from lmray.job.choices import choose_rows
+
+    try:
+        _check_training(job.job, is_pending)
+    except DataError:
+        _check_training(choose_rows(job, splits=False).job, is_pending)
+
+
+def check_evaluation(job: EvaluateJob, is_pending: IsPending) -> None:
+    if job.model is not None:
+        _check_model_path(job.model.source, is_pending)
+    if job.data is None or _has_pending_input(job.data, is_pending):
+        return
+    try:
+        _check_rows(partial(_read_evaluation_rows, job, job.data))
+    except DataError:
+        if not _has_open_columns(job.data):  # else they are those of a version yet to come
             raise
+
+
+def check_generation(job: GenerateJob, is_pending: IsPending) -> None:
+    try:
+        _check_generation(job, is_pending)
+    except DataError:
+        _check_generation(_choose_prompt_columns(job), is_pending)
+
+
+def check_synthesis(job: SynthesizeJob, is_pending: IsPending) -> None:
+    try:
+        _check_synthesis(job, is_pending)
+    except DataError:
+        _check_synthesis(_choose_prompt_columns(job), is_pending)
+
+
+def _choose_prompt_columns(job: BatchJob) -> Any:
+    from lmray.generate.choices import choose_for_prompts
+    from lmray.job.choices import choose_rows
+
+    job = choose_rows(job, splits=False)
+    return choose_for_prompts(job).apply(job)
 
 
 def _has_open_columns(data: DataSpec) -> bool:
@@ -128,32 +165,28 @@ def _has_open_columns(data: DataSpec) -> bool:
     return False
 
 
-def _check_model_and_data(job: TrainJob | EvaluateJob | GenerateJob, is_pending: IsPending) -> None:
-    from lmray.job import EvaluateJob, GenerateJob, TrainJob
-
-    if job.model is not None:
-        _check_model_path(job.model.source, is_pending)
-    if job.data is None or _has_pending_input(job.data, is_pending):
-        return
-
-    if isinstance(job, TrainJob):
+def _check_training(job: TrainJob, is_pending: IsPending) -> None:
+    _check_model_path(job.model.source, is_pending)
+    if not _has_pending_input(job.data, is_pending):
         _check_rows(partial(_read_training_rows, job))
-    elif isinstance(job, EvaluateJob):
-        _check_rows(partial(_read_evaluation_rows, job, job.data))
-    elif isinstance(job, GenerateJob):
+
+
+def _check_generation(job: GenerateJob, is_pending: IsPending) -> None:
+    _check_model_path(job.model.source, is_pending)
+    if job.data is not None and not _has_pending_input(job.data, is_pending):
         _check_rows(partial(_read_prompt_rows, job.data))
 
 
-def _check_federation(job: FederateJob, is_pending: IsPending) -> None:
+def check_federation(job: FederateJob, is_pending: IsPending) -> None:
     if job.superlink is not None:  # the job's paths are those of other organizations' machines
         return
     if job.partitions_data:
-        _check_model_and_data(job.job, is_pending)
+        _check_training(job.job, is_pending)
         return
 
     def check_sources(sources: Sequence[DataSource], held_out: EvalData | None) -> None:
         data = job.job.data.model_copy(update={"train": tuple(sources), "eval": held_out})
-        _check_model_and_data(job.job.model_copy(update={"data": data}), is_pending)
+        _check_training(job.job.model_copy(update={"data": data}), is_pending)
 
     _check_model_path(job.job.model.source, is_pending)
     held_out = job.job.data.eval
@@ -167,7 +200,7 @@ def _check_federation(job: FederateJob, is_pending: IsPending) -> None:
         check_sources(held_out.sources, None)
     except DataError as error:
         try:  # those sources may need the mapping that they inherit from the job's own training data
-            _check_model_and_data(job.job, is_pending)
+            _check_training(job.job, is_pending)
         except DataError:
             raise error from None
 
@@ -196,18 +229,18 @@ def _check_synthesis(job: SynthesizeJob, is_pending: IsPending) -> None:
             find_documents(documents.source)
 
 
-def _check_endpoint(job: ServeJob) -> None:
+def check_endpoint(job: ServeJob, is_pending: IsPending) -> None:
     from lmray.serve.access import check_key_files
 
     check_key_files(job)
     for one in job.split().values():
-        _check_model_path(one.model.source, _is_never_pending)
+        _check_model_path(one.model.source, is_pending)
     for index, evaluation in enumerate(job.evaluations):
         with _locate_errors(f"monitor.evaluations.{index}.job"):
-            _check_job(evaluation.job, _is_never_pending)
+            _check_job(evaluation.job, is_pending)
 
 
-def _check_pipeline(job: PipelineJob, *, restart: bool) -> None:
+def check_pipeline(job: PipelineJob, *, restart: bool) -> None:
     """Checks the inputs of each step that no other step can make."""
     from lmray.config import dump
     from lmray.config.paths import list_paths
@@ -376,9 +409,7 @@ def _limit_rows(data: DataSpec, max_rows: int | None) -> DataSpec:
 
 def _may_be_looked_up(job: Job) -> bool:
     """Whether the job's driver may answer from the stored result, without the job's inputs."""
-    from lmray.job import FederateJob
-
-    return is_finished_sweep(job) or (isinstance(job, FederateJob) and _read_result(job) is not None)
+    return JOB_KINDS[job.kind].has_final_result and _read_result(job) is not None
 
 
 def is_finished_sweep(job: Job) -> bool:

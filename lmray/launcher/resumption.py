@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from lmray.job_kinds import is_endpoint
 from lmray.launcher.records import (
     FOLDER,
     HEARTBEAT_S,
@@ -34,7 +35,7 @@ class ResumeKey(NamedTuple):
 
 def get_work(kind: str, name: str) -> ResumeKey:
     """Returns the key that two jobs share if one job continues the work of the other."""
-    return ResumeKey(is_endpoint=kind == "serve", name=name)
+    return ResumeKey(is_endpoint=is_endpoint(kind), name=name)
 
 
 def find_successor(record: JobRecord, others: Iterable[JobRecord], *, skip_failed: bool = False) -> JobRecord | None:
@@ -75,7 +76,7 @@ def find_successor(record: JobRecord, others: Iterable[JobRecord], *, skip_faile
 
 def _is_abandoned_copy(copy: JobRecord, original: JobRecord) -> bool:
     """Whether `copy` ran alongside the endpoint of `original`, and has ended while that endpoint went on."""
-    is_copy = copy.kind == "serve" and copy.resumes == get_record_name(original)
+    is_copy = is_endpoint(copy.kind) and copy.resumes == get_record_name(original)
     has_overlapped = copy.created_at < original.updated_at
     return is_copy and has_overlapped and copy.has_ended and _get_latest_end(copy) < _get_latest_end(original)
 
@@ -90,7 +91,7 @@ def _get_latest_end(record: JobRecord) -> float:
 
 def skip_abandoned_copy(store: Store, record: JobRecord) -> JobRecord:
     """Returns `record`, or the endpoint that went on without it. Only that endpoint has the later updates."""
-    if record.kind != "serve" or not record.resumes:
+    if not is_endpoint(record.kind) or not record.resumes:
         return record
     originals = read_records(store, [f"{FOLDER}/{record.resumes}.json"])
     return next((original for original in originals if _is_abandoned_copy(record, original)), record)
@@ -98,7 +99,7 @@ def skip_abandoned_copy(store: Store, record: JobRecord) -> JobRecord:
 
 def was_stopped(record: JobRecord) -> bool:
     """Whether the job was stopped on purpose. An endpoint's job succeeds when `lmray endpoints stop` ends it."""
-    return record.state == "stopped" or (record.kind == "serve" and record.state == "succeeded")
+    return record.state == "stopped" or (is_endpoint(record.kind) and record.state == "succeeded")
 
 
 def select_lost(records: Sequence[JobRecord]) -> list[JobRecord]:
@@ -150,7 +151,7 @@ def _get_queue_position(record: JobRecord) -> tuple[bool, bool, bool, float]:
     another job could start before the endpoints are submitted. A preempted job follows the jobs that ran in its place.
     """
     had_turn = keeps_its_turn(record)
-    was_serving = had_turn and record.kind == "serve"
+    was_serving = had_turn and is_endpoint(record.kind)
     return not was_serving, not had_turn, bool(record.preempted_by), record.submitted_at or record.created_at
 
 
@@ -164,12 +165,12 @@ def explain_refusal(record: JobRecord, *, alongside: bool = False) -> tuple[str,
         return "is a step of a pipeline", f"`lmray jobs resume {pipeline}` resumes the pipeline, and with it the step"
     if record.origin == "managed":
         return "is managed by the fine-tuning API or by KubeRay", "whichever started it submits it again by itself"
-    if alongside and record.kind != "serve":
+    if alongside and not is_endpoint(record.kind):
         hint = f"stop it on its cluster, then run `lmray jobs resume {record.id} --stopped`"
         return f"is a job of the kind `{record.kind}`, and only an endpoint can run on two clusters at once", hint
     if not (record.has_ended or alongside):
         hint = f"`lmray jobs status {record.id}` shows its progress"
-        if record.kind == "serve":
+        if is_endpoint(record.kind):
             hint += "; on another cluster, `--alongside` starts it a second time"
         return f"is {record.state} on {record.host}", hint
     if record.state == "succeeded" and not was_stopped(record):

@@ -76,5 +76,5 @@ def _store_warnings(job: Job, result: Result) -> None:
     with open_run_storage(job).write_lock():
         stored = parse_file(key, store.get(key) or b"")
         if stored.get("seconds") == result.to_json()["seconds"]:  # else another job has ended here meanwhile
-            stored.setdefault("details", {})["warnings"] = result.details["warnings"]
+            stored.setdefault("details", {})["warnings"] = Details.from_json(result.details).warnings
             store.put(key, to_json(stored).encode())

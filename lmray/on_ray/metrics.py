@@ -16,6 +16,7 @@ from filelock import BaseFileLock, FileLock
 from ray.job_submission import JobDetails
 from ray.util import metrics as ray_metrics
 
+from lmray.job_kinds import is_endpoint
 from lmray.on_ray.dashboard.cluster_state import Fetch, get_log_folder
 from lmray.on_ray.dashboard.gpu_use import GPU_USE_FILE, count_serving_gpus, publish_gpu_use, split_gpus
 from lmray.on_ray.jobs.client import connect, query_dashboard
@@ -252,7 +253,7 @@ def export_job_metrics(job: Job) -> Iterator[None]:
 
     threading.Thread(target=poll, name="lmray-jobs", daemon=True).start()
     try:
-        with gauges.track(job), report_held_gpus(job.name if job.kind == "serve" else None):
+        with gauges.track(job), report_held_gpus(job.name if is_endpoint(job.kind) else None):
             yield
     finally:
         done.set()

@@ -11,11 +11,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmray.api.runner.kinds import JOB_KINDS
 from lmray.api.runner.run import run
 from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
 from lmray.job import Job, ServeJob
+from lmray.job_kinds import JOB_KINDS
 from lmray.launcher.signals import treat_sigterm_as_interrupt
 from lmray.launcher.state import JobFiles
 from lmray.on_ray.serve.claims import Claim
@@ -167,11 +167,9 @@ def test_endpoint_that_does_not_start_fails(ray_cluster, monkeypatch):
 
 
 @pytest.mark.parametrize("kind", JOB_KINDS)
-def test_every_launcher_of_the_table_loads(kind):
-    row = JOB_KINDS[kind]
-    assert callable(row.load_ray_launcher()) and (
-        row.load_local_launcher is None or callable(row.load_local_launcher())
-    )
+def test_every_function_of_the_table_loads(kind):
+    loaders = [value for name, value in JOB_KINDS[kind]._asdict().items() if name.startswith("load_") and value]
+    assert len(loaders) >= 4 and all(callable(load()) for load in loaders)
 
 
 def test_signals_are_left_alone_outside_the_main_thread(ray_cluster, launcher):

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from lmray.api.runner.kinds import JOB_KINDS
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob
+from lmray.job_kinds import JOB_KINDS
 from lmray.programs import run_program
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job

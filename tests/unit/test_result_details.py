@@ -34,3 +34,18 @@ def test_the_kind_says_which_folder_is_the_result():
     assert ModelDetails.from_json(folders | {"kind": "model"}).folder == "run/quantized"
     assert ModelDetails.from_json(folders | {"kind": "adapter"}).folder == "run/adapter"
     assert not ModelDetails.from_json(None).folder
+
+
+@pytest.mark.parametrize(
+    "written",
+    [
+        {"trials": 0},
+        {"trials": 2, "failures": [{"cause": "oom"}], "unknown": []},
+        {"data": "rows.jsonl", "dropped": {}},
+        {"kind": "adapter", "adapter": "/a", "parents": [], "origin": {}, "micro_batch": 2, "deltas": {}},
+        {"targets": {"a": {}}, "rows": 0, "seen_rows": {}, "intervals": {}, "deltas": {}, "versions": {"a": "a@1"}}
+        | {"worse": []},
+    ],
+)
+def test_details_are_written_with_the_empty_fields_that_scripts_read(written):
+    assert parse_details(written).to_json() == written

@@ -10,9 +10,10 @@ from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from lmray.api.runner.kinds import JOB_KINDS, open_data_pool
+from lmray.api.runner.select import open_data_pool
 from lmray.common.units import human_bytes, human_seconds
 from lmray.errors import ArtifactError, DataError, LmrayError, RunChangedError
+from lmray.job_kinds import JOB_KINDS
 from lmray.on_ray.preflight import find_cluster_machines, plan_cluster_endpoint
 from lmray.preflight import CheckReport, check_training, find_local_machines
 from lmray.store.runs.archive import find_free_archive, is_run_conflict
@@ -67,7 +68,7 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         name_owner_in_refusals(job),
     ):
         job, report = _check_resumed_or_next(job, cluster=cluster, examples=examples)
-        if JOB_KINDS[job.kind].has_run:
+        if not JOB_KINDS[job.kind].is_endpoint:
             check_same_kind(job, job.kind)
     report.lines += [*job.choices.lines, *check_engines(job, cluster=cluster)]
     return report

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from lmray.api.runner.kinds import JOB_KINDS
 from lmray.common.logs import get_logger
 from lmray.errors import RunChangedError, RunConflictError
-from lmray.job import Job
-from lmray.launcher.removal.runs import list_dependents
+from lmray.job import BatchJob, Job, PipelineJob
+from lmray.job_kinds import JOB_KINDS
+from lmray.launcher.removal.runs import check_archivable, list_dependents
 from lmray.launcher.retraining import check_retrainable
 from lmray.launcher.state import Archived
 from lmray.launcher.tracker import Reporter
@@ -18,7 +18,7 @@ from lmray.store.audit.log import record
 from lmray.store.audit.owners import format_owner, is_colleague
 from lmray.store.runs.archive import archive_runs, find_free_archive
 from lmray.store.runs.owner import read_owners
-from lmray.store.runs.storage import open_run_storage
+from lmray.store.runs.storage import RunStorage, open_run_storage
 from lmray.store.storage.store import open_store
 
 logger = get_logger(__name__)
@@ -47,7 +47,7 @@ def plan_next_version(job: Job, change: RunChangedError) -> list[str]:
 def restart_runs(job: Job, report: Reporter) -> Iterator[None]:
     """Archives the runs that `job` would resume, and restores them if the block fails before it writes anything."""
     store = open_store(job.storage)
-    outputs = JOB_KINDS[job.kind].list_outputs(job)
+    outputs = list_outputs(job)
     run_folders = [output.folder for output in outputs if not isinstance(output, Path)]
     owners = read_owners(store, [folder.name for folder in run_folders])
     restarted: list[str] = []
@@ -70,3 +70,28 @@ def restart_runs(job: Job, report: Reporter) -> Iterator[None]:
             record(store, "run.restart", folder.name, owner=owner, archive=archive.name)
             restarted.append(folder.name)
         yield
+
+
+def list_outputs(job: Job) -> list[RunStorage | Path]:
+    """What `job` resumes from. Raises ArtifactError if a staged or served model needs one of them where it is."""
+    return JOB_KINDS[job.kind].load_outputs()(job)
+
+
+def list_run_outputs(job: Job) -> list[RunStorage]:
+    check_archivable(open_store(job.storage), job.name)
+    return [open_run_storage(job)]
+
+
+def list_generate_outputs(job: BatchJob) -> list[RunStorage | Path]:
+    from lmray.generate.plan import output_folder, read_output_owner
+
+    (storage,) = list_run_outputs(job)
+    folder = output_folder(job)
+    return [storage, folder] if folder.parent != storage.folder and read_output_owner(folder) == job.name else [storage]
+
+
+def list_pipeline_outputs(job: PipelineJob) -> list[RunStorage | Path]:
+    from lmray.pipeline.resolve import step_job
+
+    jobs = [step_job(job, name) for name, step in job.steps.items() if step.job is not None]
+    return list_run_outputs(job) + [output for inner in jobs for output in list_outputs(inner)]

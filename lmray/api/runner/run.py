@@ -9,15 +9,15 @@ from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 
-from lmray.api.runner.kinds import JOB_KINDS, Launcher, open_data_pool
 from lmray.api.runner.restart import plan_next_version, restart_runs
-from lmray.api.runner.select import load_launcher
+from lmray.api.runner.select import load_launcher, open_data_pool
 from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.data.caching.parallel import use_pool
 from lmray.errors import RunChangedError
 from lmray.job import Job
 from lmray.job.choices import log_choices
+from lmray.job_kinds import JOB_KINDS, Launcher
 from lmray.launcher.failures import unwrap_errors
 from lmray.launcher.preemption import find_inbox
 from lmray.launcher.retraining import detect_unsuited_values, has_finished_run
@@ -79,7 +79,7 @@ def run(
         job = _resolve_hardware(job)
         report_job(job, report)
 
-        if not JOB_KINDS[job.kind].has_run:
+        if JOB_KINDS[job.kind].is_endpoint:
             launch = load_launcher(job)
             reload_job = reload_job or (lambda: job)
             result = launch(job, reload_job=reload_job)

@@ -25,6 +25,7 @@ from lmray.evaluate.score_digests import ALL_SCORING_RULES, hash_answer_score
 from lmray.evaluate.served_answers import ScoredRows
 from lmray.job import TrainJob
 from lmray.job.stored import parse_stored_job
+from lmray.job_kinds import is_endpoint
 from lmray.launcher.job_files import list_input_keys, restore_job_files
 from lmray.launcher.records import list_record_keys, read_records
 from lmray.result_details import ModelDetails, parse_details
@@ -185,7 +186,7 @@ def _list_working_directories(store: Store, run: ScoredRun, scratch: Path) -> It
     seen = set[tuple[str, ...]]()
     for number, record in enumerate(reversed(read_records(store, list_record_keys(store)))):
         # An archived run is `NAME.1`, and the step of a pipeline is `NAME.STEP`.
-        if not record.has_job_file or record.kind == "serve" or not f"{name}.".startswith(f"{record.name}."):
+        if not record.has_job_file or is_endpoint(record.kind) or not f"{name}.".startswith(f"{record.name}."):
             continue
         target = scratch / str(number)
         target.mkdir()

@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from lmray.api.runner.kinds import JOB_KINDS, Launcher
+from lmray.job_kinds import JOB_KINDS, Launcher
 from lmray.launcher.spawn import can_pickle
 from lmray.on_ray.connection.compatibility import check_installed_ray
 
 if TYPE_CHECKING:
+    from lmray.data.caching.parallel import Pool
     from lmray.job import BatchJob, EvaluateJob, Job, TrainJob
 
 DEVICES = Path("/dev")
@@ -67,3 +69,15 @@ def _is_local(kind: str, num_workers: int, needs_ray: bool) -> bool:
     """Whether the local launcher runs such a job. Any RAY_ADDRESS asks for Ray, even `local`."""
     has_launcher = kind in JOB_KINDS and JOB_KINDS[kind].load_local_launcher is not None
     return has_launcher and num_workers == 1 and not needs_ray and not os.environ.get("RAY_ADDRESS")
+
+
+def open_data_pool(job: Job) -> AbstractContextManager[Pool]:
+    """Opens the pool that prepares the large data of `job`; see `lmray.data.caching.parallel`.
+
+    On a machine with one core and no RAY_ADDRESS, the data is prepared in this process, without Ray.
+    """
+    if os.cpu_count() == 1 and not os.environ.get("RAY_ADDRESS"):
+        return nullcontext(map)
+    from lmray.on_ray.programs.data_pool import open_pool
+
+    return open_pool(job)

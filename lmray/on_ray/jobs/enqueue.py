@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from lmray.errors import ConfigError, RemoteError
+from lmray.job_kinds import is_endpoint
 from lmray.launcher.state import Described
 from lmray.launcher.tracker import describe_job
 from lmray.on_ray import private
@@ -45,7 +46,7 @@ def join_queue(
     job = read_description(metadata, config, overrides, decoded)
     request = parse_request(job.resources) or ResourceRequest()
     entry = QueueEntry(request, url, private.get_auth_headers(), read_autoscaler(gcs), job)
-    if job.kind != "serve":
+    if not is_endpoint(job.kind):
         return entry
     from lmray.on_ray.dashboard.serve_state import RECORD_KEY
     from lmray.on_ray.workers.driver_log import NAMESPACE

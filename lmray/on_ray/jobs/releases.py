@@ -12,6 +12,7 @@ from typing import Any
 import lmray
 from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
+from lmray.job_kinds import is_endpoint
 from lmray.on_ray.connection.compatibility import COMMAND_KIND
 from lmray.on_ray.dashboard.cluster_state import LMRAY_ENTRYPOINT, UNFINISHED_JOBS_PATH, Fetch, fetch_record, get_rows
 from lmray.on_ray.dashboard.queue_state import MODELS_KEY, READ_ERRORS, SERVE_PATH, list_lasting_applications
@@ -84,4 +85,4 @@ def _list_deployed(details: Mapping[str, Any]) -> list[Workload]:
 
 def _make_label(kind: str, name: str, id: str) -> str:
     """Names an endpoint as `lmray endpoints stop` takes it, and a job as `lmray jobs stop` does."""
-    return f"endpoint `{name}`" if kind == "serve" else f"job `{id}`"
+    return f"endpoint `{name}`" if is_endpoint(kind) else f"job `{id}`"

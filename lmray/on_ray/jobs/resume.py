@@ -25,6 +25,7 @@ import yaml
 import lmray
 from lmray.common.logs import get_logger
 from lmray.errors import ConfigError, LmrayError, RemoteError
+from lmray.job_kinds import is_endpoint
 from lmray.launcher.job_files import JOB_FILE, restore_job_files
 from lmray.launcher.listing import find_stored_job, is_control_job, is_same_job
 from lmray.launcher.records import (
@@ -235,7 +236,7 @@ def _resume(view: _View, key: str, *, allows_stopped: bool, alongside: bool = Fa
         for info in own:
             if not info.status.is_terminal():
                 return Run(str(info.submission_id), client)
-        if alongside and not record.has_ended and record.kind == "serve" and view.find_info(record) is not None:
+        if alongside and not record.has_ended and is_endpoint(record.kind) and view.find_info(record) is not None:
             hint = "give `--address` of the other cluster"
             raise NotResumableError(f"job `{record.id}`", "already runs on this cluster", hint=hint)
         _check_resumable(view, record, own, allows_stopped=allows_stopped, alongside=alongside)

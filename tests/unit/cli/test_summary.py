@@ -320,7 +320,7 @@ def test_logged_warnings_reach_the_result_and_the_jobs_record_once(monkeypatch):
     monkeypatch.setitem(sys.modules, "lmray.api.runner.run", SimpleNamespace(run=launch))
     events = []
     with reporting_to(events.append):
-        result = run_to_completion(cast("Any", None))
+        result = run_to_completion(cast("Any", SimpleNamespace(name="router", storage=None)))
     assert result.details["warnings"] == ["sampled answers may run on", "tracker failed"]
     assert events[-1].outcome == result.to_json()
 

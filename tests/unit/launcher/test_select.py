@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from lmray.api.runner import select
-from lmray.api.runner.kinds import JOB_KINDS
 from lmray.api.runner.select import can_run_in_driver, can_run_locally
 from lmray.config import dump
 from lmray.job import KINDS
+from lmray.job_kinds import JOB_KINDS
 from lmray.testing.jobs import tiny_job
 
 

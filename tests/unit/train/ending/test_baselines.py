@@ -6,6 +6,7 @@ import shlex
 
 import pytest
 
+from lmray.cli.version_text import format_version, read_version_facts
 from lmray.config.reader import parse_value
 from lmray.evaluate.baseline_report import format_next_run
 from lmray.evaluate.command import EvaluateCommand, make_job
@@ -19,6 +20,7 @@ from lmray.models.default_models import (
     SMALL_TEACHER,
 )
 from lmray.models.spec import ModelSpec
+from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.ending.baselines import choose_next_run, make_embedder_run
@@ -59,6 +61,10 @@ def test_a_run_that_loses_says_so_and_its_next_command_runs(job, tmp_path):
     linear = result.details["baselines"]["scores"]["linear classifier"]
     assert (linear["metrics"]["eval.accuracy"], linear["verdicts"]) == (1.0, {"tuned": "worse"})
     assert linear["deltas"]["tuned"]["eval.accuracy"]["delta"] == pytest.approx(result.metrics["eval.accuracy"] - 1)
+
+    registry = Artifacts(open_store())
+    shown = format_version(registry, read_version_facts(registry, registry.find("router"))).splitlines()
+    assert "baseline  worse than the linear classifier, whose accuracy is 1" in shown[:4]
 
     first = read_suspect_labels(run_folder(job))[0]
     assert first.file.endswith("train.jsonl")

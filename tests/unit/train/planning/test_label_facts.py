@@ -12,6 +12,7 @@ from lmray.evaluate.row_choice import choose_scored_rows
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
+from tests.support.in_process import run_in_process
 
 MAPPINGS = {
     "decision": {"name": "decision", "choices": ["fine", "fraud", "odd"], "list_choices": False},
@@ -60,10 +61,17 @@ def test_the_plan_counts_labels_and_names_the_gaps(job):
 def test_scores_name_the_labels_that_they_never_met(job, tmp_path, monkeypatch):
     warnings = []
     monkeypatch.setattr(evaluator.logger, "warning", warnings.append)
-    run_here(job, tmp_path / "scratch")
+    result = run_here(job, tmp_path / "scratch")
+    assert not warnings and "`odd`" in str(result.details["plan_warnings"])
+    assert "has the label" in (run_folder(job) / "report.html").read_text(encoding="utf-8")
+
+    # An evaluation has no such plan.
+    task = job.evaluate.tasks[0].name
+    command = EvaluateCommand([str(run_folder(job) / "adapter")], task, [job.data.train[0].source], split=0.1)
+    tasks = [task if task == "decision" else {"name": task, "labels": ["fine", "fraud", "odd"]}]
+    run_in_process(make_job(command).changed({"evaluate.tasks": tasks}))
     (warning,) = warnings
     assert "`odd`" in warning and "`fraud`" not in warning
-    assert "has the label" in (run_folder(job) / "report.html").read_text(encoding="utf-8")
 
 
 @pytest.mark.slow
