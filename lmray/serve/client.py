@@ -10,6 +10,7 @@ from typing import Any
 
 import httpx
 
+from lmray.common.proxies import make_direct_mounts
 from lmray.errors import RemoteError
 
 CONNECT_TIMEOUT_S = 10.0
@@ -61,7 +62,7 @@ def stream_chat_events(
     headers = _headers(api_key)
     with (
         _translate_errors(url),
-        httpx.Client(timeout=timeout) as client,
+        httpx.Client(timeout=timeout, mounts=make_direct_mounts(url)) as client,
         client.stream("POST", route, json=body, headers=headers) as response,
     ):
         _check_status(response, url)
@@ -75,7 +76,7 @@ def stream_chat_events(
 
 def list_models(url: str, *, api_key: str | None = None) -> list[str]:
     """Names of the models at `url`. Raises as `stream_chat_events`."""
-    with _translate_errors(url), httpx.Client(timeout=CONNECT_TIMEOUT_S) as client:
+    with _translate_errors(url), httpx.Client(timeout=CONNECT_TIMEOUT_S, mounts=make_direct_mounts(url)) as client:
         response = client.get(f"{_base_url(url)}/v1/models", headers=_headers(api_key))
         _check_status(response, url)
         return [entry["id"] for entry in response.json()["data"]]

@@ -13,6 +13,7 @@ from typing import Annotated, ClassVar
 import httpx
 from pydantic import Field, field_validator
 
+from lmray.common.proxies import make_direct_mounts
 from lmray.components.rewards.base import Reward, RewardFn, RewardInput, score_in_batches
 from lmray.config import HoldsPath
 from lmray.errors import RemoteError
@@ -54,7 +55,7 @@ class Endpoint(Reward):
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         key = read_api_key(self.api_key_file, "api_key_file")
         headers = {"Authorization": f"Bearer {key}"} if key else {}
-        client = httpx.Client(headers=headers, timeout=self.timeout_s)
+        client = httpx.Client(headers=headers, timeout=self.timeout_s, mounts=make_direct_mounts(self.url))
         return score_in_batches(lambda batch: self._score_batch(client, batch), self.batch_size)
 
     def _score_batch(self, client: httpx.Client, completions: Sequence[RewardInput]) -> list[float]:

@@ -12,6 +12,7 @@ from urllib.parse import quote
 import httpx
 from pydantic import BaseModel, ValidationError
 
+from lmray.common.proxies import make_direct_mounts
 from lmray.components.tasks._judge.chat import ChatClient, ChatReply
 from lmray.components.tasks._judge.config import ChatServer
 from lmray.components.tasks._judge.providers import ProviderError
@@ -162,7 +163,8 @@ class LiveEndpoint:
         url = f"{self._server.base_url}/{path}"
         headers = {"Authorization": f"Bearer {self._key}"} if self._key else {}
         try:
-            response = httpx.get(url, headers=headers, timeout=CARD_TIMEOUT_S)
+            with httpx.Client(mounts=make_direct_mounts(url)) as client:
+                response = client.get(url, headers=headers, timeout=CARD_TIMEOUT_S)
         except httpx.HTTPError as error:
             raise RemoteError(url, f"does not respond: {self._hide_key(str(error))}", hint=URL_HINT) from None
 

@@ -22,6 +22,7 @@ import requests
 from requests import PreparedRequest, Response
 from requests.structures import CaseInsensitiveDict
 
+from lmray.common.proxies import find_loopback_host
 from lmray.common.redaction import REDACTED, list_header_secrets
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
@@ -82,6 +83,8 @@ class Transport:
             self.headers = self._read_headers()
         if self.headers:
             options["auth"] = self._add_headers
+        if host := find_loopback_host(self.url):  # a tunnel
+            options["proxies"] = {"no_proxy": host}
         options["hooks"] = {"response": partial(self._check_response, path)}
 
         if method != "GET":  # it is not safe to repeat, and an upload on a slow line may take any time

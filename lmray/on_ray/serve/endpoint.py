@@ -18,6 +18,7 @@ import httpx
 import ray
 
 from lmray.common.logs import get_logger
+from lmray.common.proxies import make_direct_mounts
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, RemoteError
@@ -369,7 +370,8 @@ def _await_ready(url: str) -> None:
     deadline = time.monotonic() + READY_TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(httpx.HTTPError):
-            response = httpx.get(f"{url}/ready", timeout=READY_TIMEOUT_S)
+            with httpx.Client(mounts=make_direct_mounts(url)) as client:
+                response = client.get(f"{url}/ready", timeout=READY_TIMEOUT_S)
             if response.status_code == 200:
                 return
             last = f"HTTP {response.status_code}: {response.text[:200]}"

@@ -232,15 +232,16 @@ def test_the_shells_proxy_is_used_and_named_if_it_fails(serve, monkeypatch):
     proxy = serve()
     monkeypatch.setenv("HTTP_PROXY", proxy.url.removesuffix("/ray"))
     proxy.replies |= {"/big": [describe_job("SUCCEEDED")], "/logs": [reply({"logs": "line\n"})]}
-    assert list(Run("big", connect(server.url)).follow()) == ["line\n"]
-    assert server.requests == []
+    remote = "http://cluster.invalid/ray"  # only the proxy gets this name
+    assert list(Run("big", connect(remote)).follow()) == ["line\n"]
 
     monkeypatch.setenv("HTTP_PROXY", f"http://me:{SECRET}@127.0.0.1:{free_port()}")
     with pytest.raises(RemoteError, match="NO_PROXY") as caught:
-        connect(server.url)
+        connect(remote)
     assert SECRET not in str(caught.value)
-    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
-    connect(server.url)
+
+    connect(server.url)  # a tunnel's token stays on this machine
+    assert server.requests
 
 
 @pytest.mark.integration  # it starts openssl, and loads the public CAs

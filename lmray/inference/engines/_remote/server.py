@@ -27,6 +27,7 @@ import aiohttp
 import httpx
 import pydantic_core
 
+from lmray.common.proxies import find_loopback_host, make_direct_mounts
 from lmray.errors import (
     ArtifactError,
     CapacityError,
@@ -87,6 +88,7 @@ class ServerAddress:
             "headers": {"Authorization": f"Bearer {self.api_key}"} if self.api_key else {},
             "timeout": httpx.Timeout(self.read_timeout_s, connect=self.connect_timeout_s, pool=None),
             "trust_env": not self.is_subprocess,
+            "mounts": make_direct_mounts(self.url),
         }
 
 
@@ -439,8 +441,10 @@ def _parse_message(content: bytes) -> str:
 
 
 def find_proxy(url: str) -> str | None:
-    """The URL in `HTTP_PROXY`, `HTTPS_PROXY` or `ALL_PROXY`, unless `NO_PROXY` exempts `url`. Raises ConfigError if it
-    is not an HTTP proxy."""
+    """The URL in `HTTP_PROXY`, `HTTPS_PROXY` or `ALL_PROXY`, unless `NO_PROXY` exempts `url`, or it leads to this
+    machine. Raises ConfigError if it is not an HTTP proxy."""
+    if find_loopback_host(url):
+        return None
     target = urlsplit(url)
     proxies = getproxies()
     proxy = proxies.get(target.scheme) or proxies.get("all")

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, suppress
 import httpx
 import pytest
 
+from lmray.common.proxies import make_direct_mounts
 from lmray.errors import ConfigError, RemoteError
 from lmray.inference.engines._remote import server as server_module
 from lmray.inference.engines._remote.server import ServerAddress, ServerClient, find_proxy
@@ -151,16 +152,16 @@ def test_a_server_that_takes_no_body_times_out_and_a_missing_socket_is_not_named
     assert "No such file" in missing and "secret" not in missing
 
 
-def test_a_proxy_gets_the_requests_to_other_servers_but_not_those_to_a_subprocess(monkeypatch):
+def test_a_proxy_gets_the_requests_to_other_servers_but_not_those_to_this_machine(monkeypatch):
     async def main():
         async with serving() as (proxy, proxied), serving() as (url, direct):
             monkeypatch.setenv("ALL_PROXY", proxy.replace("//", "//user:word@"))
-            await complete(ServerAddress(f"{url}/base", "key"), 1)
-            await complete(ServerAddress(url, is_subprocess=True), 1)
-            return url, proxied, direct
+            await complete(ServerAddress("http://a.invalid/base", "key"), 1)
+            await complete(ServerAddress(url), 1)
+            return proxied, direct
 
-    url, [[head]], direct = asyncio.run(main())
-    assert head.startswith(f"POST {url}/base/v1/completions ".encode()) and len(direct) == 1
+    [[head]], direct = asyncio.run(main())
+    assert head.startswith(b"POST http://a.invalid/base/v1/completions ") and len(direct) == 1
     assert b"Authorization: Bearer key" in head and b"Proxy-Authorization: Basic dXNlcjp3b3Jk" in head
 
 
@@ -168,12 +169,21 @@ def test_proxies_are_chosen_as_httpx_does(monkeypatch):
     """No request is sent."""
     monkeypatch.setenv("HTTP_PROXY", "proxy.invalid:1")
     monkeypatch.setattr("httpx._transports.default.create_ssl_context", lambda **_: None)
-    hosts = ("a.invalid", "b.a.invalid", "ba.invalid", "a.invalid:81", "127.0.0.1:81", "[::1]:81", "localhost")
-    entries = ("", "x, *", "a.invalid", ".a.invalid", "a.invalid:81", "127.0.0.1", "::1,LOCALHOST", "https://a.invalid")
+    hosts = (
+        "a.invalid",
+        "b.a.invalid",
+        "ba.invalid",
+        "a.invalid:81",
+        "127.0.0.1:81",
+        "[::1]:81",
+        "192.0.2.1:81",
+        "localhost",
+    )
+    entries = ("", "x, *", "a.invalid", ".a.invalid", "a.invalid:81", "192.0.2.1", "::1,LOCALHOST", "https://a.invalid")
     for entry in entries:
         monkeypatch.setenv("NO_PROXY", entry)
-        with httpx.Client() as client:
-            for url in ("https://a.invalid", *(f"http://{host}" for host in hosts)):
+        for url in ("https://a.invalid", *(f"http://{host}" for host in hosts)):
+            with httpx.Client(mounts=make_direct_mounts(url)) as client:
                 is_direct = client._transport_for_url(httpx.URL(url)) is client._transport
                 assert find_proxy(url) == (None if is_direct else "http://proxy.invalid:1"), (entry, url)
 

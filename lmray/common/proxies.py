@@ -1,0 +1,23 @@
+"""Keeps requests to this machine away from the environment's proxy, which would read their keys and their text."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+
+def find_loopback_host(url: str) -> str | None:
+    """The host of `url`, if that is this machine."""
+    try:
+        host = urlsplit(url).hostname or ""
+        return host if host == "localhost" or ip_address(host).is_loopback else None
+    except ValueError:  # a name, or an invalid URL, which its client refuses
+        return None
+
+
+def make_direct_mounts(url: str) -> dict[str, None]:
+    """The `mounts` of an httpx client for `url`. Unlike `trust_env=False`, they keep the environment's certificates."""
+    host = find_loopback_host(url)
+    if host is None:
+        return {}
+    return {f"all://[{host}]" if ":" in host else f"all://{host}": None}
