@@ -94,6 +94,7 @@ JOB_KINDS = {
         load_check=_lazy("api.runner.checks:check_federate"),
         load_early_check=_lazy("launcher.early_check:check_federation"),
         load_ray_launcher=_lazy("on_ray.programs.federate:federate"),
+        load_outputs=_lazy("api.runner.restart:list_federation_outputs"),
         trains=True,
         has_final_result=True,
     ),

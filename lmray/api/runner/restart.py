@@ -8,7 +8,7 @@ from pathlib import Path
 
 from lmray.common.logs import get_logger
 from lmray.errors import RunChangedError, RunConflictError
-from lmray.job import BatchJob, Job, PipelineJob
+from lmray.job import BatchJob, FederateJob, Job, PipelineJob
 from lmray.job_kinds import JOB_KINDS
 from lmray.launcher.removal.runs import check_archivable, list_dependents
 from lmray.launcher.retraining import check_retrainable
@@ -88,6 +88,13 @@ def list_generate_outputs(job: BatchJob) -> list[RunStorage | Path]:
     (storage,) = list_run_outputs(job)
     folder = output_folder(job)
     return [storage, folder] if folder.parent != storage.folder and read_output_owner(folder) == job.name else [storage]
+
+
+def list_federation_outputs(job: FederateJob) -> list[RunStorage]:
+    if job.superlink is not None and open_run_storage(job).exists():
+        found = "cannot restart: its sites keep their runs under this name, and would send their earlier updates"
+        raise RunConflictError(f"federation `{job.name}`", found, hint=f"give it another name: `name={job.name}-2`")
+    return list_run_outputs(job)
 
 
 def list_pipeline_outputs(job: PipelineJob) -> list[RunStorage | Path]:
