@@ -14,7 +14,7 @@ from lmray.config import ComponentConfig
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Example, Prompt
 from lmray.data.provenance import read_parents
-from lmray.data.splitting.group_ids import hash_prompt
+from lmray.data.splitting.group_ids import list_prompt_ids
 
 Turns = tuple[dict[str, Any], ...]
 
@@ -175,9 +175,9 @@ class Recipe(ComponentConfig):
 def list_parents(example: Example) -> tuple[int, ...]:
     """Returns the ids of the real data behind `example`, for `TeacherRequest.parents`.
 
-    A real example gives the id of its prompt. A model-generated example gives the parents in its provenance.
+    A real example gives the ids of its prompt. A model-generated example gives the parents in its provenance.
     """
-    return read_parents(example.columns) or (hash_prompt(example, None),)
+    return read_parents(example.columns) or list_prompt_ids(example)
 
 
 def find_user_text(messages: Turns) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from dataclasses import replace
 
 from lmray.data.base import Example
 from lmray.data.chat.contents import get_digest
@@ -43,6 +44,17 @@ def hash_prompt(example: Example, by: str | None) -> int:
         return parents[0]
     prompt = [example.text] if example.text is not None else [*strip_weights(example.prompt), example.tools]
     return hash64(json.dumps(prompt, ensure_ascii=False, sort_keys=True, default=get_digest))
+
+
+def list_prompt_ids(example: Example) -> tuple[int, ...]:
+    """The ids by which a model-generated row names the real `example` as its parent: that of its prompt, and that of
+    its turns alone, which outlasts a change of the system message or the tools."""
+    ids = [hash_prompt(example, None)]
+    if example.text is None:
+        turns = tuple(turn for turn in example.messages if turn["role"] != "system")
+        if len(turns) > 1:
+            ids.append(hash_prompt(replace(example, messages=turns, tools=None), None))
+    return tuple(dict.fromkeys(ids))
 
 
 def hash64(text: str) -> int:

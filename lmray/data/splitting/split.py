@@ -16,7 +16,7 @@ from lmray.data.question import MAX_CHOICES
 from lmray.data.spec import DataSource, EvalData
 from lmray.data.splitting.content_split import NO_ID, find_groups, select_groups
 from lmray.data.splitting.fingerprints import TurnFingerprints
-from lmray.data.splitting.group_ids import hash64, hash_prompt, read_group_id
+from lmray.data.splitting.group_ids import hash64, hash_prompt, list_prompt_ids, read_group_id
 from lmray.errors import ConfigError, DataError
 
 
@@ -130,7 +130,7 @@ def find_relatives(
     parents: Mapping[int, tuple[int, ...]], held_out: np.ndarray, load: Callable[[int], Example]
 ) -> np.ndarray:
     """The indices among the keys of `parents` that have a parent among the examples at the indices `held_out`."""
-    ids = {hash_prompt(load(index), None) for index in held_out.tolist()}
+    ids = {id for index in held_out.tolist() for id in list_prompt_ids(load(index))}
     return np.array([index for index, own in parents.items() if not ids.isdisjoint(own)], dtype=np.int64)
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from lmray.components.recipes.base import list_parents
+from lmray.data.base import Example
 from lmray.data.examples import read_examples
 from lmray.data.provenance import make_provenance
 from lmray.data.spec import DataSpec
@@ -52,6 +54,19 @@ def test_the_split_is_that_of_the_real_rows_and_their_children_follow(tmp_path, 
     }
     assert any("20 of them model-generated, 8 of those dropped" in line for line in both.formats)
     assert all("provenance" not in columns for columns in both.findings["unused_columns"].values())
+
+
+@pytest.mark.parametrize(("earlier", "later"), [("Be brief.", "Be kind."), ("Be brief.", None), (None, "Be kind.")])
+def test_child_of_a_validation_row_is_dropped_after_the_system_message_has_changed(tmp_path, earlier, later):
+    def make_turns(system, question):
+        turns = [{"role": "user", "content": question}, {"role": "assistant", "content": "a"}]
+        return [{"role": "system", "content": system}, *turns] if system else turns
+
+    provenance = make_provenance(list_parents(Example(tuple(make_turns(earlier, "held out")), "real:1")))
+    rows = [{"messages": make_turns(earlier, "reworded"), "provenance": provenance}]
+    train = [source(tmp_path / "new.jsonl", rows), source(tmp_path / "real.jsonl", REAL[:1])]
+    held_out = source(tmp_path / "eval.jsonl", [{"messages": make_turns(later, "held out")}])
+    assert completions(read_examples(DataSpec(train=train, eval={"sources": [held_out]})).train) == ["a0"]
 
 
 def test_validation_sources_lose_their_generated_rows_and_exclude_their_children(tmp_path, generated):

@@ -8,7 +8,7 @@ import pytest
 
 from lmray.component_types import RECIPES
 from lmray.components.recipes._pairs import parse_pairs
-from lmray.components.recipes.base import RecipeInput, TeacherSample
+from lmray.components.recipes.base import RecipeInput, TeacherSample, list_parents
 from lmray.components.recipes.document_qa import DocumentQa
 from lmray.components.recipes.label import Label
 from lmray.components.recipes.paraphrase import Paraphrase
@@ -69,7 +69,7 @@ def test_self_instruct_shows_rows_of_one_system_message_and_names_all_as_parents
     assert data.skipped == {"several turns": ["long"]} and len({request.seed.where for request in requests}) == 8
     for request in requests:
         shown = [seed for seed in seeds if f"Question: {seed.where}\n" in request.prompt.messages[0]["content"]]
-        assert len(shown) == 3 and set(request.parents) == {hash_prompt(seed, None) for seed in shown}
+        assert len(shown) == 3 and set(request.parents) == {id for seed in shown for id in list_parents(seed)}
         (system,) = {seed.messages[0]["content"] for seed in shown}
         assert contents(*recipe.parse(request, "Question: new\nAnswer: one")) == [system, "new", "one"]
     assert recipe.make_requests(RecipeInput(seeds, random_seed=1)) != requests
