@@ -22,6 +22,7 @@ from starlette.testclient import TestClient
 from lmray.config import dump
 from lmray.config.shipped import shipped_jobs
 from lmray.job import load
+from lmray.serve.keys import ApiKey, hash_key
 from lmray.store.metrics.names import METRICS
 from lmray.store.storage.store import open_store
 from lmray.teams.console.routes import API, make_store_app
@@ -64,7 +65,8 @@ def main() -> None:
     print(f"{describe(1)}\n\n| {num_runs:,} runs of {num_steps:,} steps | seconds |\n|---|---|")
     with tempfile.TemporaryDirectory() as folder:
         write_store(Path(folder), num_runs, num_steps)
-        client = TestClient(make_store_app(open_store(folder)), base_url="http://127.0.0.1")
+        app = make_store_app(open_store(folder), ApiKey(name="bench", sha256=hash_key("bench")))
+        client = TestClient(app, base_url="http://127.0.0.1", headers={"Authorization": "Bearer bench"})
         for label, path in requests.items():
             started = time.perf_counter()
             client.get(API + path).raise_for_status()

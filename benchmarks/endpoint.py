@@ -166,7 +166,7 @@ def _keep_many(root: Path) -> None:
 
 async def _ask_names(app: Any) -> list[float]:
     took = []
-    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway") as client:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as client:
         for _ in range(30):
             began = time.monotonic()
             response = await client.get("/v1/models")

@@ -157,7 +157,9 @@ def revoke(
 def _add_key(key: StoredKey, endpoint: str, location: str | None) -> dict[str, Any]:
     """Adds `key` to the store, says what that means for the endpoint, and returns the key's description."""
     from lmray.serve.key_store import KeyStore, list_key_stores
+    from lmray.serve.keys import LOCAL_TEAM
     from lmray.store.storage.store import open_store
+    from lmray.teams.records import list_teams
 
     store = open_store(location)
     key_store = KeyStore(store, endpoint)
@@ -175,6 +177,9 @@ def _add_key(key: StoredKey, endpoint: str, location: str | None) -> dict[str, A
             f"warning: no endpoint `{endpoint}` has run on {store.location} yet, so the key protects nothing until one "
             f"starts there\n  hint: {hint}"
         )
+
+    if key.training is not None and key.team != LOCAL_TEAM and LOCAL_TEAM in list_teams(store, endpoint):
+        note += f"\nnote: the files and models that were made without keys need a key with `--team {LOCAL_TEAM}`"
 
     key_store.add(key)
     print_stderr(note)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import html
 import json
 import os
 import re
 import shlex
+import tempfile
 import threading
 import webbrowser
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -34,6 +36,7 @@ from lmray.store.storage.target import format_local_option
 
 if TYPE_CHECKING:
     from lmray.job import ServeJob
+    from lmray.serve.keys import ApiKey
 
 NAME = "console"
 """The endpoint's name, under which the store keeps its files and jobs from one start to the next."""
@@ -42,6 +45,8 @@ PORTS = range(8000, 8100)
 HEAD_PORT = 8100
 """The port that is suggested for a console on the head: outside PORTS, so that a tunnel can take it here too."""
 POLL_S = 0.5
+BROWSER_START_S = 60.0
+"""The time that a browser gets to read the file that leads it to the console."""
 SHARED_GPU_FRACTION = 0.5
 """The part of a machine's only GPU for the replica, and the part for the training job beside it."""
 MODEL_HELP = (
@@ -64,6 +69,7 @@ def ui(
     """Open the web console: fine-tune on a spreadsheet, compare, promote and serve, all on this machine.
 
     It runs a serving job with `fine_tuning`, which a.b=c changes. Ctrl-C stops it; files, jobs and models are kept.
+    The address that it prints has a key, which is new at each start.
 
     With --address, or with only the --store of runs that no console has made, it loads no model: --views-only."""
     if views_only or address is not None or (store is not None and not (models or overrides) and _has_only_runs(store)):
@@ -84,9 +90,9 @@ def ui(
     os.environ["RAY_ADDRESS"] = "local"  # on a cluster, loopback would be another machine's
     with ExitStack() as stack:
         _lock_store(job, stack)
+        job, secret = give_key(job)
         print_stderr("starting the console; the first start downloads the base model")
-        stack.callback((stopped := threading.Event()).set)
-        threading.Thread(target=announce_when_ready, args=(get_url(job), stopped, browser), daemon=True).start()
+        stack.enter_context(_announcing(get_url(job), secret, opens_browser=browser, path="/ready"))
         run_to_completion(job)
     print_stderr(f"stopped; `{command}` brings back your files, jobs and models")
 
@@ -117,17 +123,41 @@ def _serve_views(location: str | None, address: str | None, port: int, *, opens_
 
     check_port(HOST, port)
     store = open_store(location, retry=None)
-    stopped = threading.Event()
-    app = make_views_app(store, address, notice=notice)
+    key, secret = _make_key()
+    app = make_views_app(store, key, address, notice=notice)
     print_stderr(f"showing {store.location}; `lmray ui --model MODEL` also fine-tunes and serves")
     if notice is not None:
         print_stderr(notice)
     threading.Thread(target=app.state.store_routes.index.list_runs, daemon=True).start()
-    arguments = (f"http://{HOST}:{port}", stopped, opens_browser, "/console/")
-    threading.Thread(target=announce_when_ready, args=arguments, daemon=True).start()
-    with suppress(KeyboardInterrupt):
+    url = f"http://{HOST}:{port}"
+    with _announcing(url, secret, opens_browser=opens_browser, path="/console/"), suppress(KeyboardInterrupt):
         uvicorn.run(app, host=HOST, port=port, log_level="warning")
-    stopped.set()
+
+
+def _make_key() -> tuple[ApiKey, str]:
+    """A key for one start of the console, and its secret."""
+    from lmray.serve.key_store import generate_secret
+    from lmray.serve.keys import UI_KEY_NAME, ApiKey, hash_key
+
+    secret = generate_secret()
+    return ApiKey(name=UI_KEY_NAME, sha256=hash_key(secret)), secret
+
+
+def give_key(job: ServeJob) -> tuple[ServeJob, str | None]:
+    """Returns `job` with a new admin key, and the key's secret. A job that chooses its own access gets no key.
+
+    The key is not one of `lmray keys`, which would close inference on loopback, and would outlive this start.
+    """
+    from lmray.store.storage.files import write_json
+    from lmray.store.storage.store import open_store
+
+    if job.http.admin_keys_file is not None or job.http.require_api_key is False:
+        return job, None
+
+    key, secret = _make_key()
+    path = open_store(job.storage).root / "endpoints" / job.name / ".ui-key.json"
+    write_json(path, {"keys": [{"name": key.name, "sha256": key.sha256}]})
+    return job.changed({"http.admin_keys_file": str(path)}), secret
 
 
 def _find_cluster_store(address: str) -> tuple[str | None, str]:
@@ -154,7 +184,7 @@ def _find_cluster_store(address: str) -> tuple[str | None, str]:
     if is_client_only() or not (is_bucket or is_mounted):
         command = f"lmray ui --store {shlex.quote(location)} --address http://{HOST}:8265 --port {HEAD_PORT}"
         tunnel = f"ssh -L {HEAD_PORT}:{HOST}:{HEAD_PORT} HEAD"
-        return None, f"run `{command}` in `{tunnel}`, and open http://{HOST}:{HEAD_PORT}"
+        return None, f"run `{command}` in `{tunnel}`, and open the address that it prints"
 
     way = f"run `lmray ui --store {shlex.quote(location)} --address {address}`"
     # A bucket is opened only when the user names it: this machine may have no credentials.
@@ -278,19 +308,50 @@ def get_url(job: ServeJob) -> str:
     return f"http://{f'[{host}]' if ':' in host else host}:{job.http.port}{job.http.route_prefix.rstrip('/')}"
 
 
-def announce_when_ready(url: str, stopped: threading.Event, opens_browser: bool, path: str = "/ready") -> None:
-    """Prints the console's address once the endpoint at `url` is ready, unless it is `stopped` before."""
+@contextmanager
+def _announcing(url: str, secret: str | None, *, opens_browser: bool, path: str) -> Iterator[None]:
+    """Runs `announce_when_ready` beside the server, which the block runs."""
+    stopped = threading.Event()
+    thread = threading.Thread(target=announce_when_ready, args=(url, secret, stopped, opens_browser, path), daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        thread.join(POLL_S)  # it removes the browser's file
+
+
+def announce_when_ready(url: str, secret: str | None, stopped: threading.Event, opens_browser: bool, path: str) -> None:
+    """Prints the console's address with its key once `path` answers at `url`, unless the server is `stopped` before."""
     import httpx
 
     with httpx.Client(trust_env=False) as client:
-        while not stopped.wait(POLL_S):
+        while True:
+            if stopped.wait(POLL_S):
+                return
             with suppress(httpx.HTTPError):
                 if client.get(url + path).is_success:
-                    print_stderr(f"\nthe console is at {url}/console/\n")
-                    # Without a display, `webbrowser` would start a text browser in this terminal.
-                    if opens_browser and (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
-                        webbrowser.open(f"{url}/console/")
-                    return
+                    break
+
+    address = f"{url}/console/"
+    if secret is not None:
+        address += f"#key={secret}"
+    print_stderr(f"\nthe console is at {address}\n")
+
+    # Without a display, `webbrowser` would start a text browser in this terminal.
+    if opens_browser and (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
+        with suppress(OSError):  # the user can still open the printed address
+            _open_in_browser(address, stopped)
+
+
+def _open_in_browser(address: str, stopped: threading.Event) -> None:
+    """Every user of the machine sees a browser's command line, so the browser gets a private file that redirects it."""
+    # A browser from Snap can read neither /tmp nor hidden folders.
+    with tempfile.NamedTemporaryFile("w", dir=Path.home(), prefix="lmray-ui-", suffix=".html") as page:
+        page.write(f'<meta http-equiv="refresh" content="0; url={html.escape(address)}">\n')
+        page.flush()
+        webbrowser.open(Path(page.name).as_uri())
+        stopped.wait(BROWSER_START_S)
 
 
 def _lock_store(job: ServeJob, stack: ExitStack) -> None:

@@ -114,9 +114,9 @@ class Http(Config):
     """The path below which the endpoint's routes are, such as `/team-a`. Each endpoint of a cluster has its own."""
     gateways: Gateways = Gateways()
     """Number and placement of the processes that check keys, tokenize and stream."""
-    require_api_key: bool = False
-    """Refuse requests without a key even if the store has none for this endpoint. False: only from the first
-    `lmray keys create` on, or with `api_keys_file`."""
+    require_api_key: bool | None = None
+    """Which routes need a key while the endpoint has none from `lmray keys create` or `api_keys_file`. Empty: those
+    that read users' files or change something, but not inference. True: all. False: none."""
     api_keys_file: Annotated[str | None, HoldsPath()] = None
     """File with one API key per line, or YAML with key hashes, permissions and rate limits, beside the keys of
     `lmray keys`. It may not be in a folder that Ray uploads."""

@@ -92,7 +92,7 @@ class Responder:
     async def _respond(self, line: RequestLine) -> OutputRow:
         if line.body is None:
             return make_output_line(line) | {"usage": _read_usage({})}
-        # No socket is opened. Under another host name, a gateway without keys refuses fine-tuned models.
+        # No socket is opened. Under another host name, a gateway without keys refuses every request.
         request = httpx.Request("POST", f"http://127.0.0.1{self._endpoint}", json=line.body)
         reply = await self._transport.handle_async_request(request)
         await reply.aread()

@@ -64,8 +64,9 @@ def _choose_http(registry: Artifacts, name: str, address: tuple[str, int, str] |
         http = Http(host=host, port=port, route_prefix=route_prefix)
 
     # Only the job can say that an endpoint has keys, if its store is ever empty or unmounted.
-    require_api_key = _has_keys(registry, name) or not is_loopback(http.host)
-    return http.model_copy(update={"require_api_key": require_api_key}).model_dump(exclude_defaults=True)
+    if _has_keys(registry, name) or not is_loopback(http.host):
+        http = http.model_copy(update={"require_api_key": True})
+    return http.model_dump(exclude_defaults=True)
 
 
 def _has_keys(registry: Artifacts, endpoint: str) -> bool:

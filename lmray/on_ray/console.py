@@ -25,6 +25,7 @@ from lmray.on_ray.dashboard.cluster_state import NODES_PATH, get_rows, parse_nod
 from lmray.on_ray.dashboard.serve_state import SERVE_PATH, list_endpoints
 from lmray.on_ray.private import HEAD_NODE_RESOURCE
 from lmray.serve.http.audit import add_audit
+from lmray.serve.keys import ApiKey
 from lmray.store.storage.store import Store
 from lmray.teams.console.job_rows import RecordFollower, make_rows
 from lmray.teams.console.routes import STANDALONE_ENDPOINT, make_store_app
@@ -34,9 +35,9 @@ Address = Callable[[], str | None]
 """Returns the address of the cluster's dashboard; None if there is no cluster."""
 
 
-def make_views_app(store: Store, address: str | None, *, notice: str | None = None) -> FastAPI:
-    """The console of a store and a cluster, without keys and without a model. Each view begins with `notice`."""
-    app = make_store_app(store, RayCluster(lambda: address), notice=notice)
+def make_views_app(store: Store, key: ApiKey, address: str | None, *, notice: str | None = None) -> FastAPI:
+    """The console of a store and a cluster for the holder of `key`, with no model. Each view begins with `notice`."""
+    app = make_store_app(store, key, RayCluster(lambda: address), notice=notice)
     add_audit(app, store, STANDALONE_ENDPOINT)
     return app
 

@@ -24,6 +24,7 @@ from lmray.serve.keys import (
     check_exposure,
     count_keys,
     format_create_command,
+    format_team_hint,
     get_stored_keys_plan,
     parse_keys,
     read_keys,
@@ -51,6 +52,8 @@ def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...]
     check_exposure(job.http.host, keys)
     if not requires_key(keys):
         _warn_of_unused_keys(stored)
+        if job.fine_tuning is not None and stored.is_required is None and not admin_keys:
+            logger.info("%s: its files and jobs need a key\n  hint: %s", job.name, format_team_hint(stored))
     elif not count_keys(keys):
         logger.warning("%s: admits no client until it has a key\n  hint: %s", job.name, format_create_command(stored))
     if not is_running:

@@ -28,6 +28,8 @@ ADMIN_FIELD = "http.admin_keys_file"
 Limit = Annotated[int, Field(ge=1)] | None
 LOCAL_TEAM = "local"
 """The team of all requests to an endpoint without keys."""
+UI_KEY_NAME = "lmray-ui"
+"""The admin key that `lmray ui` makes. Its requests are recorded as those of the user who runs the command."""
 
 SHA256_PATTERN = r"^[0-9a-f]{64}$"
 
@@ -116,7 +118,7 @@ class StoredKeysPlan:
 
     store: str
     endpoint: str
-    is_required: bool = False
+    is_required: bool | None = None
     """The job's `http.require_api_key`."""
     has_keys: bool = False
     """Whether the store had any, if only revoked ones."""
@@ -233,6 +235,12 @@ def format_create_command(stored: StoredKeysPlan, *, is_admin: bool = False) -> 
     """The command that gives the endpoint a key, for hints."""
     name = ["admin", "--admin"] if is_admin else ["app"]
     return shlex.join(["lmray", "keys", "create", *name, "--endpoint", stored.endpoint, "--store", stored.store])
+
+
+def format_team_hint(stored: StoredKeysPlan) -> str:
+    """How to get at the files and jobs of an endpoint without keys."""
+    command = f"{format_create_command(stored)} --training --team {LOCAL_TEAM}"
+    return f"run `{command}`; inference then needs a key too. `http.require_api_key: false` opens all routes"
 
 
 def is_loopback(host: str) -> bool:

@@ -51,6 +51,8 @@ _ERRORS = {
     503: "No replica is available.",
     504: "The completion timed out.",
 }
+SECURITY: dict[str, Any] = {"security": [{"key": []}]}
+SECURITY_SCHEMES = {"key": {"type": "http", "scheme": "bearer"}}
 _RETRY_HEADER = {"Retry-After": {"description": "Seconds.", "schema": {"type": "integer", "minimum": 1}}}
 _IGNORED_HEADER = {IGNORED_HEADER: {"description": "Request fields that were ignored.", "schema": {"type": "string"}}}
 _VERSION_HEADER = {VERSION_HEADER: {"description": "The version that answered.", "schema": {"type": "string"}}}
@@ -60,7 +62,7 @@ _GET_ERRORS = (401, 429, 500, 503)
 
 def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
     """The OpenAPI document of an endpoint with or without API keys."""
-    security: dict[str, Any] = {"security": [{"key": []}]} if has_keys else {}
+    security = SECURITY if has_keys else {}
     name = {"name": "name", "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
     metrics = {"description": "Metrics in the text format.", "content": {"text/plain": {"schema": {"type": "string"}}}}
     paths: dict[str, Any] = {
@@ -88,7 +90,7 @@ def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
     }
     components: dict[str, Any] = {"schemas": _schemas()}
     if has_keys:
-        components["securitySchemes"] = {"key": {"type": "http", "scheme": "bearer"}}
+        components["securitySchemes"] = SECURITY_SCHEMES
     info = {"title": "lmray endpoint", "version": version}
     return {"openapi": "3.1.0", "info": info, "paths": paths, "components": components}
 

@@ -20,7 +20,6 @@ from lmray.teams.http.admin import add_team_admin_routes
 from lmray.teams.http.batches import add_batch_routes
 from lmray.teams.http.files import add_file_routes
 from lmray.teams.http.fine_tuning import add_fine_tuning_routes
-from lmray.teams.http.guard import LoopbackGuard
 from lmray.teams.http.openapi import add_to_document
 from lmray.teams.queue import JobQueue
 from lmray.teams.service import Teams
@@ -53,8 +52,6 @@ class TeamService:
         add_batch_routes(gateway, teams)
         admin = add_team_admin_routes(gateway, teams, jobs)
 
-        if not gateway.auth.has_keys:
-            gateway.app.add_middleware(LoopbackGuard)
         if self.has_console(plan):
             add_console(gateway, teams, jobs, admin, self.cluster)
 

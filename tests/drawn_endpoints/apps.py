@@ -173,6 +173,10 @@ class Apps:
             expected = Request(DECISIONS, {"model": model} | ticket.decision)
         elif ticket.task.has_earlier_turns:
             expected = expected.with_fields(messages=[ticket.messages[0], ticket.messages[-1]])
+
+        # Only an admin key reads the shared system message. The card has a placeholder unless the gateway supplies one.
+        if expected.route == CHAT and ticket.task.system_message is not None and self._draw["defaults"] != "off":
+            expected = expected.with_fields(messages=expected.body["messages"][1:])
         self._outcome.check("card", published, expected)
 
     async def _leave_early(self) -> None:

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from fastapi import HTTPException, Request
 from fastapi.responses import FileResponse
-from fastapi.testclient import TestClient
 
 from lmray.common.redaction import redact_urls
 from lmray.config import Document, dump
@@ -25,7 +24,7 @@ from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.programs import open_local_context
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
-from lmray.teams.console.routes import API, make_store_app
+from lmray.teams.console.routes import API
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.listening import listening
 from lmray.train.reporting.report import write_report
@@ -34,6 +33,7 @@ from tests.support.sweeps import SerialEngine
 from tests.unit.federate.conftest import run as federate  # noqa: F401  a fixture
 from tests.unit.generate.teacher import Teacher, make_job, read_rows
 from tests.unit.models.hub import standing_in
+from tests.unit.teams.console.views import connect_views
 
 MARKER = "made0up0marker"
 NEEDED_TO_RESUME = (
@@ -112,7 +112,7 @@ def find_leaks(tmp_path, capsys):
         needed = {path for pattern in NEEDED_TO_RESUME for path in store.root.glob(pattern)}
         leaks = sorted(str(path.relative_to(tmp_path)) for path in marked - needed)
 
-        console = TestClient(make_store_app(store), base_url="http://127.0.0.1")
+        console = connect_views(store)
         routes = ["/runs?sort=data.train", "/registry", "/history"]
         for run in console.get(f"{API}/runs").json()["data"]:
             name = run["name"]

@@ -85,7 +85,9 @@ def test_harmless_fields_do_not_change_what_vllm_samples(found, path):
 
 @pytest.mark.parametrize("path", BODIES)
 def test_every_field_is_accepted_with_vllms_default(found, path):
-    client = TestClient(make_app(FakeBackend(), tiny_tokenizer(), GatewaySettings("tiny", 256)))
+    client = TestClient(
+        make_app(FakeBackend(), tiny_tokenizer(), GatewaySettings("tiny", 256)), base_url="http://127.0.0.1"
+    )
     response = client.post(path, json=found[path]["body"])
     assert response.status_code == 200, response.text
 

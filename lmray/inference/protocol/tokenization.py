@@ -43,7 +43,8 @@ class DetokenizeRequest(RequestModel):
 class TokenizeReply(ResponseModel):
     count: Count
     max_model_len: Count
-    tokens: list[Count]
+    tokens: list[Count] | None
+    """Null if the endpoint supplies a system message to the conversation."""
     token_strs: list[str] | None
 
 

@@ -10,13 +10,16 @@ from lmray.inference.protocol.failures import HttpError, error_body
 from lmray.serve.http.keyring import Keyring, StoredKeyring
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.key_store import StoredKey
-from lmray.serve.keys import ApiKey, get_stored_keys_plan, has_file_keys
+from lmray.serve.keys import UI_KEY_NAME, ApiKey, format_team_hint, get_stored_keys_plan, has_file_keys
 
 
 class Authenticator:
     """Finds a request's key, and records its name and the route's path in the request's stats.
 
     The store decides about every key that it knows, so that revoking one holds even if a file still lists it.
+
+    An endpoint without keys answers everybody's inference requests. Its other routes are for an admin key from a file,
+    which stands for the team `local` there.
     """
 
     def __init__(self, keys: tuple[ApiKey, ...]):
@@ -24,8 +27,8 @@ class Authenticator:
         self.keyring = Keyring(keys)
         self.admin_keyring = Keyring(())
         self._has_admin_file_keys = False
-        plan = get_stored_keys_plan(keys)
-        self.stored_keyring = None if plan is None else StoredKeyring(plan)
+        self._plan = get_stored_keys_plan(keys)
+        self.stored_keyring = None if self._plan is None else StoredKeyring(self._plan)
 
     @property
     def has_keys(self) -> bool:
@@ -70,9 +73,23 @@ class Authenticator:
             raise HttpError(403, error_body("this key may not read metrics", code="not_allowed"))
         return key
 
-    def require_training(self, http: Request) -> ApiKey | None:
-        """`authenticate`, which also raises HttpError (403) for a key without the training permission."""
+    def require_key(self, http: Request) -> ApiKey | None:
+        """`authenticate` for a route that reads users' files or changes something. On an endpoint without keys, it also
+        raises HttpError (401) unless the request has an admin key, or the job has opened these routes."""
         key = self.authenticate(http)
+        is_open = self._plan is not None and self._plan.is_required is False
+        if key is not None or is_open or self.find_admin(http) is not None:
+            return key
+
+        hint = "send an admin key; `lmray ui` prints its key at the end of the console's address"
+        if self._plan is not None and not self.has_admin_keys:
+            hint = format_team_hint(self._plan)
+        message = f"this route reads users' files or changes something, so it needs a key\n  hint: {hint}"
+        raise _make_401(message)
+
+    def require_training(self, http: Request) -> ApiKey | None:
+        """`require_key`, which also raises HttpError (403) for a key without the training permission."""
+        key = self.require_key(http)
         if key is not None and key.training is None:
             message = "this key may not train; it needs `lmray keys create --training`, or `training: true` in its file"
             raise HttpError(403, error_body(message, code="not_allowed"))
@@ -82,7 +99,7 @@ class Authenticator:
         """The request's admin key; None if it has none."""
         stats = _open_stats(http)
         key = self._find_admin_key(_read_bearer_token(http))
-        if key is not None:
+        if key is not None and key.name != UI_KEY_NAME:
             stats.key = key.name
         return key
 
@@ -134,12 +151,16 @@ class Authenticator:
             message = f"this key is refused: {conflict}"
         else:
             message = f"wrong {kind}"
-        return HttpError(401, error_body(message, code="invalid_api_key"), {"WWW-Authenticate": "Bearer"})
+        return _make_401(message)
 
 
 def get_auth(http: Request) -> Authenticator:
     """The authenticator of the app that received `http`."""
     return http.app.state.auth
+
+
+def _make_401(message: str) -> HttpError:
+    return HttpError(401, error_body(message, code="invalid_api_key"), {"WWW-Authenticate": "Bearer"})
 
 
 def _open_stats(http: Request) -> RequestStats:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,7 @@ from lmray.serve.http.decisions import DecisionRoutes, describe_trained_question
 from lmray.serve.http.generation import GenerationRoutes
 from lmray.serve.http.intake import Intake, resolve_model
 from lmray.serve.http.middleware import add_error_handling
-from lmray.serve.http.origin import find_foreign_header
+from lmray.serve.http.origin import LoopbackGuard
 from lmray.serve.http.page import add_page
 from lmray.serve.http.pooling import PoolingRoutes
 from lmray.serve.http.quotas import RateLimiters
@@ -102,6 +103,7 @@ def make_routed_app(
     app.router.on_shutdown.append(intake.auth.close)
     if settings.page:
         add_page(app, router, intake.metrics, intake.auth.require_metrics, has_console=has_console)
+    app.add_middleware(LoopbackGuard, auth=intake.auth)
     add_error_handling(app, metrics=intake.metrics, sends_request_id=settings.sends_request_id)
     return app
 
@@ -126,13 +128,19 @@ async def _openapi(http: Request) -> Response:
     return JSONResponse(document)
 
 
-async def _describe_call(name: str, route: Route) -> dict[str, JsonValue]:
-    """The `call` in the card of the model `name`, if its version records one. Raises RemoteError."""
+async def _describe_call(name: str, route: Route, *, is_admin: bool) -> dict[str, JsonValue]:
+    """The `call` in the card of the model `name`, if its version records one. Only an admin gets its system message.
+    Raises RemoteError."""
     tokenizers = await route.model.get_tokenizers()
     version = await asyncio.to_thread(tokenizers.open_version, route.name, route.adapter_ref)
     call = version.call
     if call is None:
         return {}
+
+    if call.system_message is not None and not is_admin:
+        call = replace(call, system_message=None)
+        if route.model.settings.call_defaults.choose_system_message(version.call) is None:
+            call = replace(call, row_parts=(*call.row_parts, "system"))  # the gateway does not supply it
 
     question = None if version.question is None else version.question.to_request()
     described: dict[str, JsonValue] = {"route": call.route, "request": call.make_request(name, question)}
@@ -175,16 +183,16 @@ class _StatusRoutes:
 
     async def models(self, http: Request) -> dict[str, Any]:
         key = self._auth.authenticate(http)
-        is_foreign = key is None and find_foreign_header(http.headers) is not None  # as in `resolve_model`
-        routes = await self._router.list_models(key, with_fine_tuned=not is_foreign)
+        routes = await self._router.list_models(key)
         cards = [self._make_model_card(name, route) for name, route in routes.items()]
         return {"object": "list", "data": cards}
 
     async def model(self, http: Request, name: str) -> dict[str, Any]:
-        key = self._auth.authenticate(http)
+        is_admin = self._auth.find_admin(http) is not None
+        key = None if is_admin else self._auth.authenticate(http)
         route = await resolve_model(http, name, key)
         card = self._make_model_card(name, route) | await describe_trained_question(route)
-        return card | await _describe_call(name, route)
+        return card | await _describe_call(name, route, is_admin=is_admin)
 
     def _make_model_card(self, name: str, route: Route) -> dict[str, Any]:
         """The object that describes the model `name` in `/v1/models`."""

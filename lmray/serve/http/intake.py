@@ -18,14 +18,12 @@ from lmray.models.call import CHAT_ROUTE, DECISION_ROUTE
 from lmray.models.pooling.spec import LABELS, PoolingTask
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.disconnect import await_unless_disconnected
-from lmray.serve.http.origin import find_foreign_header, make_foreign_error
 from lmray.serve.http.overload import LoadShedder
 from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.http.routing import Route
 from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.keys import ApiKey
-from lmray.serve.models import team_models
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.tracing.current import CURRENT_TRACES
 
@@ -131,13 +129,7 @@ def _start_trace(tracer: Tracer, http: Request, stats: RequestStats) -> None:
 
 
 async def resolve_model(http: Request, name: str, key: ApiKey | None) -> Route:
-    """Finds the route of the model `name`, and raises as `ModelRouter.resolve` does. On an endpoint without keys, also
-    raises HttpError (403) if another web site asks for a fine-tuned model."""
-    # Such a model has learned a team's files, and without keys any page in the user's browser could ask it.
-    if key is None and name.startswith(team_models.PREFIX):
-        problem = find_foreign_header(http.headers)
-        if problem is not None:
-            raise make_foreign_error(problem, "a fine-tuned model")
+    """Finds the route of the model `name`, and raises as `ModelRouter.resolve` does."""
     return await http.app.state.router.resolve(name, key)
 
 

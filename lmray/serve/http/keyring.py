@@ -11,6 +11,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import UTC, datetime
 
 from lmray.common.logs import get_logger
 from lmray.errors import ConfigError, LmrayError, RemoteError
@@ -25,7 +26,8 @@ logger = get_logger(__name__)
 
 
 class StoredKeyring:
-    """Follows an endpoint's keys in the store. While they cannot be read, the last good ones stay in place.
+    """Follows an endpoint's keys in the store. While they cannot be read, the last good ones stay in place. If their
+    document is deleted, they count as revoked until it is back.
 
     A poll is one request for the document's stamp, and a lookup one in a dictionary, however many keys there are.
     """
@@ -35,11 +37,12 @@ class StoredKeyring:
         tell who is revoked, or whether it needs a key at all."""
         self._key_store = KeyStore(open_store(plan.store, retry=None), plan.endpoint)
         self._has_keys = plan.has_keys
-        self._is_required = plan.is_required
+        self._is_required = bool(plan.is_required)
         self._by_hash: dict[str, StoredKey] = {}
         self._refused: set[str] = set()
         self._stamp: tuple[int | str, ...] | None = None
         self._last_error = ""
+        self._is_missing = False
         self._is_closed = False
         self.has_admin_keys = False
         """Whether there are any, if only revoked ones."""
@@ -80,7 +83,8 @@ class StoredKeyring:
             self._reload()
         except (OSError, LmrayError) as error:
             if str(error) != self._last_error:
-                logger.error("the stored keys were not reloaded, so the last good ones stay valid: %s", error)
+                effect = "are refused" if self._is_missing else "were not reloaded, so the last good ones stay valid"
+                logger.error("the stored keys %s: %s", effect, error)
             self._last_error = str(error)
         else:
             self._last_error = ""
@@ -98,7 +102,12 @@ class StoredKeyring:
             return
 
         keys = self._key_store.read()
-        if not keys and self._has_keys:  # a file system that is not mounted looks like an empty store
+        self._is_missing = not keys and self._has_keys
+        if self._is_missing:  # deleted, or on a file system that is not mounted
+            # The entries stay, so that a keys file does not revive a key that the store had revoked.
+            revoked = {"revoked": datetime.now(UTC)}
+            self._by_hash = {key.sha256: key.model_copy(update=revoked) for key in self.keys}
+            self._stamp = None
             hint = "every node that may run a gateway needs the store; if the keys were removed, restart the endpoint"
             raise RemoteError(self._key_store.location, f"is missing on {socket.gethostname()}", hint=hint)
         self._by_hash = {key.sha256: key for key in keys}
@@ -110,7 +119,7 @@ class StoredKeyring:
 class Keyring:
     """Follows the file of keys that came from `read_keys`; other keys stay as they are.
 
-    A file that is missing or invalid leaves the last good keys in place. A file without keys revokes all of them.
+    A file that is deleted or has no keys revokes all of them. An unreadable or invalid one leaves the last good keys.
     """
 
     def __init__(self, keys: tuple[ApiKey, ...]):
@@ -152,9 +161,14 @@ class Keyring:
 
     def _read(self, source: FileKeys) -> tuple[ApiKey, ...] | None:
         """Reads the keys from their file. Returns None if it is unusable, which is logged once per cause."""
+        keys = None
         try:
             with open(source.path, "rb"):
                 keys = parse_keys(source.path, field=source.field)
+        except (FileNotFoundError, NotADirectoryError):
+            keys = ()
+            cause = f"is missing on {socket.gethostname()}"
+            hint = "put it back at this path on the node that runs the gateway"
         except OSError as error:
             cause = f"cannot be read on {socket.gethostname()}: {error.strerror}"
             hint = "it must be at this path on the node that runs the gateway"
@@ -166,9 +180,9 @@ class Keyring:
             return keys
         if cause != self._last_error:
             self._last_error = cause
-            message = "%s: %s %s; the last %d good key(s) stay valid\n  hint: %s"
-            logger.error(message, source.field, source.path, cause, len(self._keys), hint)
-        return None
+            effect = f"the last {len(self._keys)} good key(s) stay valid" if keys is None else "its keys are refused"
+            logger.error("%s: %s %s; %s\n  hint: %s", source.field, source.path, cause, effect, hint)
+        return keys
 
     def _rename(self, key: ApiKey) -> ApiKey:
         """Keeps a text file's key under its first name when lines move: metrics and the prefix cache go by name."""

@@ -1,4 +1,4 @@
-"""Recognizes requests that another web site has caused, which an endpoint without keys cannot tell by a key.
+"""Refuses requests that another web site has caused, which an endpoint without keys cannot tell by a key.
 
 A page of any origin can make a browser send requests to loopback, and by DNS rebinding read the responses too. The
 first kind carries a foreign `Origin`, the second a foreign `Host`.
@@ -9,20 +9,38 @@ from __future__ import annotations
 import re
 from ipaddress import ip_address
 
+from fastapi.responses import JSONResponse
 from starlette.datastructures import Headers
+from starlette.types import ASGIApp, Receive, Scope, Send
 
-from lmray.inference.protocol.failures import HttpError, error_body
+from lmray.inference.protocol.failures import error_body
+from lmray.serve.http.auth import Authenticator
 
 _HOST = re.compile(r"(?:\[(?P<v6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9.]+))(?::[0-9]{1,5})?")
 
 
-def make_foreign_error(problem: str, what: str) -> HttpError:
-    hint = "open it as http://127.0.0.1:PORT, or give it keys: `lmray keys create`, or `http.api_keys_file`"
-    message = f"{problem}; without API keys, {what} serves only its own pages on loopback\n  hint: {hint}"
-    return HttpError(403, error_body(message, code="not_allowed"))
+class LoopbackGuard:
+    """ASGI middleware that answers 403 to every request from another origin or under another name, for as long as the
+    endpoint has no keys. It may get its first key while it runs."""
+
+    def __init__(self, app: ASGIApp, *, auth: Authenticator):
+        self._app = app
+        self._auth = auth
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        problem = None
+        if scope["type"] == "http" and not self._auth.has_keys:
+            problem = _find_foreign_header(Headers(scope=scope))
+        if problem is None:
+            await self._app(scope, receive, send)
+            return
+
+        hint = "call it as http://127.0.0.1:PORT, or give it keys: `lmray keys create`, or `http.api_keys_file`"
+        message = f"{problem}; without API keys, this server answers only under a loopback name\n  hint: {hint}"
+        await JSONResponse(error_body(message, code="not_allowed"), 403)(scope, receive, send)
 
 
-def find_foreign_header(headers: Headers) -> str | None:
+def _find_foreign_header(headers: Headers) -> str | None:
     """The header that shows a request to come from another web site, in words."""
     host = ",".join(headers.getlist("host")).lower()
     if not _is_loopback(host):

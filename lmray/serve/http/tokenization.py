@@ -60,9 +60,17 @@ class TokenizationRoutes:
 
         def render() -> str:
             ids = list(encode())
-            pieces = tokenizer.convert_ids_to_tokens(ids) if request.return_token_strs else None
             max_length = route.model.settings.max_length
-            return json.dumps({"count": len(ids), "max_model_len": max_length, "tokens": ids, "token_strs": pieces})
+            reply = {"count": len(ids), "max_model_len": max_length, "tokens": None, "token_strs": None}
+
+            # The tokens would spell out a system message that the gateway supplied. A decision's question is public.
+            if chat is not None and chat.supplied_text and version.decision is None:
+                return json.dumps(reply)
+
+            reply["tokens"] = ids
+            if request.return_token_strs:
+                reply["token_strs"] = tokenizer.convert_ids_to_tokens(ids)
+            return json.dumps(reply)
 
         body = await self._intake.run_in_thread(http, render)
         ignored = chat.ignored if chat else request.ignored_fields()

@@ -90,7 +90,13 @@ def upgrade_values(part: str, values: Mapping[str, Any]) -> tuple[Tree, list[str
     """`upgrade_job` for the `values` of format 0 of any `part` of a job, such as a pipeline's `Promotion`."""
     upgraded = rename_fields(values)
     fill_in_defaults(part, upgraded)
-    return upgraded, list(_list_written(part, upgraded))
+    written = list(_list_written(part, upgraded))
+
+    # Every record spelled out this default. Today it is a user's choice, which opens their files to the whole machine.
+    for _, section, fields in walk_sections(part, upgraded):
+        if section.name == "Http" and not fields["require_api_key"]:
+            fields["require_api_key"] = None
+    return upgraded, written
 
 
 def rename_fields(tree: Any, parent: str = "") -> Any:

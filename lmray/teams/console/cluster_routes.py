@@ -1,7 +1,7 @@
 """The console's routes for live sweeps, the cluster's jobs and its endpoints.
 
-Like the store's routes, they need an admin key where there are keys. Imports are local: a gateway whose console nobody
-opens does not pay for them.
+Like the store's routes, they need an admin key. Imports are local: a gateway whose console nobody opens does not
+pay for them.
 """
 
 from __future__ import annotations

@@ -14,17 +14,18 @@ from lmray.common.redaction import redact_urls
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.extension import GatewayParts
 from lmray.serve.http.middleware import add_error_handling
+from lmray.serve.http.origin import LoopbackGuard
 from lmray.serve.http.page import HELPERS, STRICT_POLICY, hash_inline, make_security_headers
+from lmray.serve.keys import ApiKey
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.store.storage.store import Store
 from lmray.teams.console.cluster_routes import Cluster, ClusterRoutes
 from lmray.teams.console.downloads import DownloadRoutes
 from lmray.teams.console.endpoint_routes import follow_audit_log, get_endpoint, get_history
-from lmray.teams.console.store_routes import StoreRoutes, describe_views
+from lmray.teams.console.store_routes import StoreRoutes, authorize_admin, describe_views
 from lmray.teams.console.team_routes import TeamRoutes
 from lmray.teams.fine_tuning.jobs import FineTuningJobs
 from lmray.teams.http.admin import TeamAdmin
-from lmray.teams.http.guard import LoopbackGuard
 from lmray.teams.service import Teams
 
 API = "/console/api"
@@ -82,14 +83,17 @@ def add_console(
         add_cluster_routes(gateway.app, ClusterRoutes(store_routes, cluster, admin))
 
 
-def make_store_app(store: Store, cluster: Cluster | None = None, *, notice: str | None = None) -> FastAPI:
-    """A console that only shows `store` and `cluster`: it has no keys and no model. Each view begins with `notice`."""
+def make_store_app(store: Store, key: ApiKey, cluster: Cluster | None = None, *, notice: str | None = None) -> FastAPI:
+    """A console that only shows `store` and `cluster` to the holder of `key`, and has no model. Each view begins with
+    `notice`."""
     app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None)
     app.state.auth = Authenticator(())
-    app.add_middleware(LoopbackGuard)
+    app.state.auth.add_admin_keys((key,))
+    app.add_middleware(LoopbackGuard, auth=app.state.auth)
     add_error_handling(app, metrics=GatewayMetrics(), sends_request_id=False)
 
-    async def get_session() -> dict[str, Any]:
+    async def get_session(http: Request) -> dict[str, Any]:
+        authorize_admin(http)
         views = describe_views(can_operate=cluster is not None, has_models=False)
         return {"key": None, "can_train": False, "can_browse": True, "notice": notice, **views}
 

@@ -1,6 +1,6 @@
 """The console's read-only routes over the whole store: runs of every kind, and the model registry.
 
-They show all teams' work, so they need an admin key, unless the endpoint has no keys.
+They show all teams' work, so they need an admin key.
 """
 
 from __future__ import annotations
@@ -206,7 +206,7 @@ def _describe_version(version: Artifact, stages: dict[str, str], score: MainScor
 def authorize_admin(http: Request) -> None:
     """Raises HttpError: 401 without a valid key, 403 for a client's key."""
     auth = get_auth(http)
-    if auth.find_admin(http) is None and auth.authenticate(http) is not None:
+    if auth.find_admin(http) is None and auth.require_key(http) is not None:
         message = "the store's runs and models belong to all teams; they need an admin key"
         raise HttpError(403, error_body(message, code="not_allowed"))
 

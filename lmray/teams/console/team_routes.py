@@ -72,7 +72,7 @@ class TeamRoutes:
         auth = get_auth(http)
         if auth.has_keys and (admin := auth.find_admin(http)) is not None:
             return {"key": admin.name, "team": None, "can_train": False, "can_browse": True, **self._views}
-        key: ApiKey | None = auth.authenticate(http)
+        key: ApiKey | None = auth.require_key(http)
         return {
             "key": key and key.name,
             "team": get_team(key),

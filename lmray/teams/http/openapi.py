@@ -7,6 +7,7 @@ from typing import Any, Literal
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
+from lmray.serve.openapi import SECURITY, SECURITY_SCHEMES
 from lmray.teams.fine_tuning.record import JobError, JobStatus, Level
 from lmray.teams.fine_tuning.request import FineTuningRequest
 from lmray.teams.http import files, fine_tuning, upload_form
@@ -131,7 +132,7 @@ def add_to_document(document: dict[str, Any], *, max_file_bytes: int) -> None:
     _add_uploads(document)
     add_schemas(document, DeletedModel)
     model = document["paths"][next(path for path in document["paths"] if path.startswith("/v1/models/"))]
-    shared = {name: model["get"][name] for name in ("parameters", "security") if name in model["get"]}
+    shared = {"parameters": model["get"]["parameters"], **SECURITY}
     model["delete"] = describe("Delete a version of a fine-tuned model.", DeletedModel, 400, 404, 409) | shared
 
 
@@ -160,15 +161,15 @@ def add_schemas(document: dict[str, Any], *models: type[BaseModel]) -> None:
 
 
 def add_paths(document: dict[str, Any], paths: dict[str, dict[str, Any]]) -> None:
-    """Adds `paths`, with their parameter `id` and the endpoint's authentication."""
+    """Adds `paths`, with their parameter `id` and the key that they need even where inference needs none."""
     id = {"name": "id", "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
-    security = {"security": [{"key": []}]} if "securitySchemes" in document["components"] else {}
+    document["components"]["securitySchemes"] = SECURITY_SCHEMES
     for path, operations in paths.items():
         for operation in operations.values():
             parameters = list(operation.get("parameters", []))
             if "{id}" in path:
                 parameters.insert(0, id)
-            operation |= security
+            operation |= SECURITY
             operation["parameters"] = parameters
     document["paths"] |= paths
 

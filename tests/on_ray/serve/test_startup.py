@@ -43,7 +43,7 @@ class Replicas:
     async def call_all(self, method, *arguments):
         return []
 
-client = TestClient(build_endpoint_app([ModelReplicas(plan, Replicas(), {}, max_length=256, max_concurrent=1)]))
+client = TestClient(build_endpoint_app([ModelReplicas(plan, Replicas(), {}, max_length=256, max_concurrent=1)]), base_url="http://127.0.0.1")
 body = {"model": "adapter-0", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 1}
 client.post("/v1/chat/completions", json=body).raise_for_status()
 print(*sorted({"torch", "peft"} & set(sys.modules)))

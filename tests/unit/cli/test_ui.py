@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import threading
+from pathlib import Path
 
 import pytest
 from fastapi import FastAPI
@@ -89,16 +90,28 @@ def test_a_port_in_use_is_skipped(monkeypatch):
 
 
 @pytest.mark.parametrize(("display", "opens_browser", "num_opened"), [(":0", True, 1), ("", True, 0), (":0", False, 0)])
-def test_the_address_is_announced_once_ready(monkeypatch, capsys, display, opens_browser, num_opened):
-    app, opened = FastAPI(), []
+def test_the_address_is_announced_once_ready(monkeypatch, capsys, tmp_path, display, opens_browser, num_opened):
+    app = FastAPI()
     app.add_api_route("/ready", lambda: {})
+    opened = []
+
+    def open_page(address):
+        page = Path.from_uri(address)
+        assert "secret" not in address and page.stat().st_mode & 0o077 == 0
+        opened.append(page.read_text())
+
     monkeypatch.setattr(ui, "POLL_S", 0.0)
-    monkeypatch.setattr(ui.webbrowser, "open", opened.append)
+    monkeypatch.setattr(ui, "BROWSER_START_S", 0.0)
+    monkeypatch.setattr(ui.webbrowser, "open", open_page)
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("DISPLAY", display)
     monkeypatch.delenv("WAYLAND_DISPLAY", raising=False)
     with listening(app) as url:
-        ui.announce_when_ready(url, threading.Event(), opens_browser)
-    assert f"{url}/console/" in capsys.readouterr().err and opened == [f"{url}/console/"] * num_opened
+        ui.announce_when_ready(url, "secret", threading.Event(), opens_browser, "/ready")
+
+    address = f"{url}/console/#key=secret"
+    assert address in capsys.readouterr().err and [address in page for page in opened] == [True] * num_opened
+    assert not list(tmp_path.glob("*.html"))
 
 
 @pytest.mark.parametrize("is_mounted", [True, False])
@@ -111,11 +124,13 @@ def test_it_shows_the_clusters_store_or_says_how(cli, monkeypatch, tmp_path, is_
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr("lmray.on_ray.jobs.command.execute_command", lambda *_, **__: reply)
     monkeypatch.setattr("uvicorn.run", lambda app, **_: apps.append(app))
-    monkeypatch.setattr(ui, "announce_when_ready", lambda *_: None)
+    secrets = []
+    monkeypatch.setattr(ui, "announce_when_ready", lambda url, secret, *_: secrets.append(secret))
 
     shown = cli("ui", "--port", free_port(), "--address", "http://head:8265")
 
-    notice = TestClient(apps[0], base_url="http://127.0.0.1").get("/console/api/session").json()["notice"]
+    client = TestClient(apps[0], base_url="http://127.0.0.1", headers={"Authorization": f"Bearer {secrets[0]}"})
+    notice = client.get("/console/api/session").json()["notice"]
     assert (apps[0].state.store_routes.store.location == store.location) == is_mounted
     assert (notice is None) == is_mounted
     if not is_mounted:

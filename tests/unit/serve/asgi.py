@@ -25,6 +25,13 @@ async def post(
     async def ignore(message: Any) -> None:
         pass
 
-    scope = {"type": "http", "method": "POST", "path": path, "headers": [], "query_string": b"", "asgi": {}}
+    scope = {
+        "type": "http",
+        "method": "POST",
+        "path": path,
+        "headers": [(b"host", b"127.0.0.1")],
+        "query_string": b"",
+        "asgi": {},
+    }
     scope |= {"http_version": "1.1", "scheme": "http", "server": ("gateway", 80)}
     await app(scope, receive, send or ignore)

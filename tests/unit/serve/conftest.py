@@ -46,7 +46,7 @@ def call(tokenizer) -> Callable[..., httpx.Response]:
 
         async def main() -> httpx.Response:
             transport = httpx.ASGITransport(app, raise_app_exceptions=False)
-            async with httpx.AsyncClient(transport=transport, base_url="http://gateway") as client:
+            async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
                 return await client.request(method, path, **told)
 
         return asyncio.run(main())

@@ -68,7 +68,7 @@ def test_every_route_has_its_own_test_id(request):
 
 def document(app) -> dict[str, Any]:
     async def ask() -> httpx.Response:
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway") as client:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as client:
             return await client.get("/openapi.json")
 
     return asyncio.run(ask()).json()

@@ -105,7 +105,7 @@ def test_an_endpoint_that_has_keys_requires_them(tiny_model, tmp_path, install, 
 
     for name, is_required in (("closed", True), ("open", False)):
         text = scaffold_serve_job((), name=name, address=address).text
-        assert ServeJob.model_validate(yaml.safe_load(text)).http.require_api_key == is_required
+        assert ServeJob.model_validate(yaml.safe_load(text)).http.require_api_key == (is_required or None)
 
 
 def test_vllms_rank_grows_with_a_promotion_and_does_not_shrink_at_a_resume(tiny_model, tmp_path, install):
@@ -308,6 +308,6 @@ def test_job_for_a_cluster_with_an_endpoint_has_an_address_that_is_accepted(tiny
     running = details(old=endpoint(taken)) | {"http_options": {"host": host, "port": 9000}}
     scaffold = scaffold_serve_job((), name=name, address=suggest_address(name, running))
     job = ServeJob.model_validate(yaml.safe_load(scaffold.text))
-    assert (job.http.route_prefix, job.http.require_api_key) == (prefix, host != "127.0.0.1")
+    assert (job.http.route_prefix, job.http.require_api_key) == (prefix, None if host == "127.0.0.1" else True)
     check_address(job, running)
     check_access(job, is_running=True)

@@ -56,7 +56,7 @@ def ask_gateways(cases):
     for plan, route, body in cases:
         merged = dict.fromkeys(plan.merged, replicas)
         app = build_app([model_replicas(plan, replicas, merged, max_length=8192, max_concurrent=1)])
-        response = TestClient(app).post(route, json={"model": plan.model_name} | body)
+        response = TestClient(app, base_url="http://127.0.0.1").post(route, json={"model": plan.model_name} | body)
         assert response.status_code == 200, (plan.model_name, response.text)
     return replicas.prompts
 

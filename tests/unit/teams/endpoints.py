@@ -69,7 +69,7 @@ def make_job(model: Path, folder: Path, *, has_keys: bool = True, storage: str =
         "storage": storage or str(folder / "store"),
         "models": [{"name": "tiny", "model": {"source": str(model), "dtype": "float32"}}],
         "engine": {"name": "native", "max_length": MAX_LENGTH, "max_batch_size": 4},
-        "http": {"api_keys_file": write_keys(folder / "keys.json") if has_keys else None},
+        "http": {"api_keys_file": write_keys(folder / "keys.json")} if has_keys else {"require_api_key": False},
         "fine_tuning": section,
     }
     return decode_job(Document("the test's job", tree))

@@ -216,7 +216,7 @@ def test_replica_names_no_other_artifact_for_a_removed_one(tmp_path):
 
 
 @pytest.mark.parametrize("headers", [{"Host": "other.example"}, {"Origin": "http://other.example"}])
-def test_without_keys_another_web_site_reaches_no_fine_tuned_model(two, headers):
+def test_without_keys_another_web_site_reaches_no_model(two, headers):
     model = FineTunedModel(LARGE, "local")
     two.register(model.artifact, LARGE)
     model.save(two.small.store)
@@ -226,9 +226,9 @@ def test_without_keys_another_web_site_reaches_no_fine_tuned_model(two, headers)
         client = two.start(keys=())
         assert name in (await client.get("/v1/models")).text
         assert "ft:" not in (await client.get("/v1/models", headers=headers)).text
-        for asked, status in ((name, 403), (LARGE, 200)):
-            assert (await client.get(f"/v1/models/{asked}", headers=headers)).status_code == status
+        for asked in (name, LARGE):
+            assert (await client.get(f"/v1/models/{asked}", headers=headers)).status_code == 403
             body = {"model": asked, "prompt": "hi", "max_tokens": 1}
-            assert (await client.post("/v1/completions", json=body, headers=headers)).status_code == status
+            assert (await client.post("/v1/completions", json=body, headers=headers)).status_code == 403
 
     asyncio.run(main())

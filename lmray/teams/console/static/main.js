@@ -54,7 +54,7 @@ function keyView(problem) {
   }
   input.dataset.key = "start";
   return h("form.card.stack.narrow", { onsubmit },
-    heading("Sign in", "This endpoint needs an API key. Whoever runs it can give you one."),
+    heading("Sign in", "This page needs an API key. Open the address that `lmray ui` printed, or ask for a key."),
     problem && failure("This key was not accepted", problem),
     field("API key", input, "It is kept in this tab only, until you close it."),
     h("div.actions", h("button.primary", "Continue")));
@@ -108,10 +108,18 @@ async function route() {
   if (!focusKey(main, "start") && !focusKey(main, focused)) main.focus();
 }
 
+/** `lmray ui` puts its key into the fragment, which no request carries. It must not stay in the address bar. */
+function visit() {
+  const key = /^#key=(\w+)$/.exec(location.hash)?.[1];
+  if (!key) return route();
+  history.replaceState(null, "", location.pathname);
+  return changeKey(key);
+}
+
 document.getElementById("skip").addEventListener("click", () => main.focus());
-addEventListener("hashchange", route);
+addEventListener("hashchange", visit);
 // A file that misses the drop zone must not replace the page.
 for (const name of ["dragover", "drop"]) {
   addEventListener(name, (event) => event.dataTransfer.types.includes("Files") && event.preventDefault());
 }
-route();
+visit();

@@ -81,7 +81,7 @@ def visit(small, tokenizer):
             add_admin_routes(app, [(fleet, plan)], None)
             transport = httpx.ASGITransport(app, raise_app_exceptions=False)
             headers = {"Authorization": f"Bearer {key}"} if key else {}
-            async with httpx.AsyncClient(transport=transport, base_url="http://gateway", headers=headers) as client:
+            async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1", headers=headers) as client:
                 return [
                     await client.request(method, f"/admin{path}", json=body[0] if body else None)
                     for method, path, *body in told

@@ -48,7 +48,7 @@ def ask(client: TestClient, key: str, model: str = "tiny", prompt: str = PROMPT,
 
 
 def test_usage_is_what_the_responses_reported_and_is_closed_at_shutdown(app, store):
-    with TestClient(app) as client:
+    with TestClient(app, base_url="http://127.0.0.1") as client:
         tokens = ask(client, "a").json()["usage"]["prompt_tokens"]
         others = [ask(client, "a", stream=True), ask(client, "b", "helper"), ask(client, "b", "helper", "x" * 999)]
         others += [ask(client, "b", "no-such-model"), ask(client, "stranger")]
@@ -63,7 +63,7 @@ def test_usage_is_what_the_responses_reported_and_is_closed_at_shutdown(app, sto
 def test_requests_are_answered_while_the_store_hangs(app, store, monkeypatch):
     is_hanging, is_released, put = threading.Event(), threading.Event(), store.put
     monkeypatch.setattr(store, "put", lambda *arguments: (is_hanging.set(), is_released.wait(30), put(*arguments)))
-    with TestClient(app) as client:
+    with TestClient(app, base_url="http://127.0.0.1") as client:
         ask(client, "a")
         app.state.audit._wake.set()
         assert is_hanging.wait(30)

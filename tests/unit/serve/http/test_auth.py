@@ -23,7 +23,7 @@ KEYS = (api_key("ana", team="support", training={"max_active_jobs": 2}), api_key
         (KEYS, "bo", 200, "bo"),
         (KEYS, "app", 403, "training: true"),
         (KEYS, "wrong", 401, "wrong API key"),
-        ((), "any", 200, "local"),
+        ((), "any", 401, "needs a key"),
     ],
 )
 def test_route_gets_the_team_of_a_key_that_may_train(tokenizer, keys, key, status, text):
@@ -32,7 +32,7 @@ def test_route_gets_the_team_of_a_key_that_may_train(tokenizer, keys, key, statu
 
     app = make_app(FakeBackend(), tokenizer, GatewaySettings("tiny", 64, keys=keys))
     app.add_api_route("/train", train)
-    response = TestClient(app).get("/train", headers=bearer(key))
+    response = TestClient(app, base_url="http://127.0.0.1").get("/train", headers=bearer(key))
     assert response.status_code == status and text in response.text
 
 
@@ -55,5 +55,7 @@ def test_training_is_a_flag_or_quotas_and_not_for_admin_keys(tmp_path):
 
 def test_openapi_document_names_the_route_prefix(tokenizer):
     app = make_app(FakeBackend(), tokenizer, GatewaySettings("tiny", 64))
-    assert "servers" not in TestClient(app).get("/openapi.json").json()
-    assert TestClient(app, root_path="/team").get("/team/openapi.json").json()["servers"] == [{"url": "/team"}]
+    assert "servers" not in TestClient(app, base_url="http://127.0.0.1").get("/openapi.json").json()
+    assert TestClient(app, root_path="/team", base_url="http://127.0.0.1").get("/team/openapi.json").json()[
+        "servers"
+    ] == [{"url": "/team"}]

@@ -123,7 +123,7 @@ def test_every_invalid_field_is_named_and_never_reaches_the_engine(tokenizer):
 
     async def ask_all() -> int:
         transport, asked = httpx.ASGITransport(app, raise_app_exceptions=False), 0
-        async with httpx.AsyncClient(transport=transport, base_url="http://gateway") as client:
+        async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
             for name, path, field, value in cases():
                 asked += 1
                 response = await client.post(path, json={**VALID[path], field: value})
@@ -257,7 +257,7 @@ def test_logprobs_without_a_limit_get_the_tokens_that_a_response_can_hold(tokeni
 
 async def post(app, content: bytes, path: str = "/v1/chat/completions") -> httpx.Response:
     transport = httpx.ASGITransport(app, raise_app_exceptions=False)
-    async with httpx.AsyncClient(transport=transport, base_url="http://gateway") as client:
+    async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
         return await client.post(path, content=content)
 
 

@@ -232,7 +232,7 @@ def test_long_list_is_split_also_for_a_large_batch_size(tokenizer):
     app = make_app(backend, tokenizer, GatewaySettings("tiny", 64, pooling=EMBEDS, max_concurrent_completions=1024))
 
     async def main() -> httpx.Response:
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway") as client:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as client:
             return await client.post("/v1/embeddings", json={"model": "tiny", "input": ["a"] * 130})
 
     assert len(asyncio.run(main()).json()["data"]) == 130

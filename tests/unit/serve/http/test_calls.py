@@ -86,7 +86,9 @@ class Endpoint:
     def send(self, path, key="", **body):
         async def send():
             headers = {"Authorization": f"Bearer {key}"} if key else {}
-            async with httpx.AsyncClient(transport=httpx.ASGITransport(self.app), base_url="http://gateway") as client:
+            async with httpx.AsyncClient(
+                transport=httpx.ASGITransport(self.app), base_url="http://127.0.0.1"
+            ) as client:
                 if not body:
                     return await client.get(path, headers=headers)
                 return await client.post(path, json={"model": "app"} | body, headers=headers)
@@ -120,7 +122,7 @@ def test_the_version_fills_in_what_a_request_omits(endpoint):
     assert endpoint.ask() == (True, 0, 1)
     request = endpoint.requests[-1]
     assert request.sampling.max_tokens == 2048 - len(request.prompt_ids)
-    assert endpoint.send("/tokenize", messages=[USER]).json()["tokens"] == list(request.prompt_ids)
+    assert endpoint.send("/tokenize", messages=[USER]).json()["count"] == len(request.prompt_ids)
     assert endpoint.send("/v1/responses", input="hi").json()["temperature"] == 0
     assert endpoint.requests[-1].prompt_ids == request.prompt_ids
 
@@ -249,11 +251,30 @@ def test_the_call_is_published_to_the_keys_that_may_use_the_model(endpoint):
 
     call = ModelCard.model_validate(endpoint.send("/v1/models/app", key="own").json()).call
     endpoint.send(call.route, key="own", **call.request).raise_for_status()
-    assert call.request["messages"][0]["content"] == "Secret rules"
     assert endpoint.prompt.count("Secret rules") == 1 and "title: <TITLE>\nbody: <BODY>" in endpoint.prompt
     for path in ("/v1/models", "/v1/models/app", "/v1/models/tiny", "/v1/models/tiny:app"):
-        for key in ("other", ""):
+        for key in ("own", "other", ""):
             assert "Secret" not in endpoint.send(path, key=key).text
+
+
+@pytest.mark.parametrize("keys", [(), (api_key("own"),)])
+def test_only_an_admin_key_reads_the_system_message(endpoint, keys):
+    endpoint.register(EXACT)
+    endpoint.start(keys=keys)
+    endpoint.app.state.auth.add_admin_keys((api_key("root"),))
+    assert "Secret rules" in endpoint.send("/v1/models/app", key="root").text
+    assert "Secret" not in endpoint.send("/v1/models/app", key="own").text
+
+    supplied = endpoint.send("/tokenize", key="own", messages=[USER], return_token_strs=True).json()
+    assert supplied["tokens"] is None and supplied["token_strs"] is None
+    own = endpoint.send("/tokenize", key="own", messages=[{"role": "system", "content": "Mine"}, USER]).json()
+    assert "Mine" in endpoint.tokenizer.decode(own["tokens"])
+
+
+def test_the_card_asks_for_a_system_message_that_the_gateway_does_not_supply(endpoint):
+    endpoint.register(EXACT)
+    endpoint.start(request_defaults=RequestDefaults(from_version=False))
+    assert endpoint.send("/v1/models/app").json()["call"]["request"]["messages"][0]["content"] == "<SYSTEM MESSAGE>"
 
 
 def test_a_corrupt_record_is_an_error_and_not_a_missing_record(endpoint, caplog):

@@ -91,7 +91,9 @@ class Endpoint:
 
         async def send() -> httpx.Response:
             headers = {"Authorization": f"Bearer {key}"} if key else {}
-            async with httpx.AsyncClient(transport=httpx.ASGITransport(self.app), base_url="http://gateway") as client:
+            async with httpx.AsyncClient(
+                transport=httpx.ASGITransport(self.app), base_url="http://127.0.0.1"
+            ) as client:
                 if path:
                     return await client.get(path)
                 body = {"model": model, "input": input, "questions": questions, **(fields or {})}

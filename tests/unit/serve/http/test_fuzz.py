@@ -59,7 +59,7 @@ def test_no_body_causes_a_server_error(tokenizer, ids, path, kind, data):
 
     async def ask() -> httpx.Response:
         transport = httpx.ASGITransport(app, raise_app_exceptions=False)
-        async with httpx.AsyncClient(transport=transport, base_url="http://gateway") as client:
+        async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
             return await client.post(path, content=body)
 
     response = asyncio.run(ask())

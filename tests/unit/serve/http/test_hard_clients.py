@@ -66,7 +66,7 @@ def connection(url) -> Iterator[socket.socket]:
 
 
 def head(*fields: str) -> bytes:
-    lines = ["POST /v1/chat/completions HTTP/1.1", "Host: gateway", "Content-Type: application/json", *fields]
+    lines = ["POST /v1/chat/completions HTTP/1.1", "Host: 127.0.0.1", "Content-Type: application/json", *fields]
     return "\r\n".join([*lines, "", ""]).encode()
 
 

@@ -13,6 +13,7 @@ from fastapi.testclient import TestClient
 
 from lmray.serve.http import keyring as module
 from lmray.serve.http.admin import add_admin_routes
+from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.keyring import Keyring
 from lmray.serve.keys import ADMIN_FIELD, read_keys
@@ -35,7 +36,7 @@ def start(tokenizer, ids):
 
     def start(path: Path) -> TestClient:
         settings = GatewaySettings("tiny", MAX_LENGTH, keys=read_keys(str(path)))
-        return TestClient(make_app(FakeBackend(ids("x")), tokenizer, settings))
+        return TestClient(make_app(FakeBackend(ids("x")), tokenizer, settings), base_url="http://127.0.0.1")
 
     return start
 
@@ -102,23 +103,37 @@ def test_an_emptied_file_admits_nobody(start, tmp_path, name, empty):
 @pytest.mark.parametrize(
     ("broken", "cause"),
     [
-        (None, "cannot be read on"),
         ("keys: [", "is invalid"),
         ("keys: [{name: b, sha256: pasted-secret}]", "is invalid"),
     ],
 )
-def test_a_missing_or_broken_file_keeps_the_last_good_keys_and_is_logged_once(tmp_path, caplog, broken, cause):
+def test_a_broken_file_keeps_the_last_good_keys_and_is_logged_once(tmp_path, caplog, broken, cause):
     path = write(tmp_path / "keys.yaml", format_yaml(first={}))
     keyring = Keyring(read_keys(str(path)))
     write(path, format_yaml(second={}))
     reload(keyring)
     caplog.clear()
-    path.unlink() if broken is None else write(path, broken)
+    write(path, broken)
     reload(keyring)
     reload(keyring)
     assert keyring.find("second") and not keyring.find("first")
     (message,) = caplog.messages
     assert f"{path} {cause}" in message and "pasted-secret" not in message
+
+
+def test_the_keys_of_a_deleted_file_are_refused_until_it_is_back(tmp_path, caplog):
+    path = write(tmp_path / "keys", "secret\n")
+    keys = read_keys(str(path))
+    auth = Authenticator(keys)
+    path.unlink()
+    reload(auth.keyring)
+    restarted = Authenticator(keys)
+    assert [(one.has_keys, one.keyring.find("secret")) for one in (auth, restarted)] == [(True, None)] * 2
+    assert f"{path} is missing" in caplog.text
+
+    write(path, "secret\n")
+    reload(auth.keyring)
+    assert auth.keyring.find("secret")
 
 
 def test_a_half_written_file_is_not_applied(tmp_path):

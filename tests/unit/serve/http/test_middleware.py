@@ -38,7 +38,7 @@ def session(tokenizer):
 
         async def main():
             transport = httpx.ASGITransport(app, raise_app_exceptions=False)
-            async with httpx.AsyncClient(transport=transport, base_url="http://gateway") as client:
+            async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
                 found = []
                 for method, path, key, body in asked:
                     headers = {"Authorization": f"Bearer {key}"} if key else {}

@@ -110,7 +110,7 @@ def test_gateway_that_is_behind_refuses_inference_unread_and_uncharged(tokenizer
     async def main() -> None:
         transport = httpx.ASGITransport(app)
         headers = {"Authorization": "Bearer one"}
-        async with httpx.AsyncClient(transport=transport, base_url="http://gateway", headers=headers) as client:
+        async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1", headers=headers) as client:
             machine.run(lag_s=0.2, cores=1.0, num_probes=20)
             for route in ("completions", "chat/completions", "responses", "embeddings", "rerank"):
                 refused = await client.post(f"/v1/{route}", content=unread())
@@ -139,7 +139,7 @@ def test_threads_that_are_behind_refuse_long_bodies_but_no_finished_work(tokeniz
     app = make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH, pooling=EMBEDS, sheds_load=True))
 
     async def main() -> None:
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway") as client:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as client:
             for route in ("embeddings", "responses"):
                 refused = await client.post(f"/v1/{route}", json={"model": "tiny", "input": "a" * 3000})
                 assert (refused.status_code, backend.requests) == (429, []), route

@@ -122,7 +122,7 @@ def test_a_running_request_is_in_the_load(tokenizer, ids, monkeypatch):
 
     async def main() -> list[int]:
         monkeypatch.setattr(backend, "stats", none_runs)
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway") as client:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as client:
             waiting = [(await client.get("/load")).json()["waiting"]]
             body = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}]}
             asking = asyncio.ensure_future(client.post("/v1/chat/completions", json=body))

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.integration
 SIZE = 16 * 2**20
 """More than the kernel buffers for a client that does not read."""
 PIECE = 2**18
-REQUEST = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
+REQUEST = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 
 
 async def large(scope, receive, send) -> None:

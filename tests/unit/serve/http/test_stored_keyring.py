@@ -46,7 +46,7 @@ def start(tokenizer, ids, request):
         settings = GatewaySettings("tiny", MAX_LENGTH, keys=planned)
         app = make_app(FakeBackend(ids("x")), tokenizer, settings)
         request.addfinalizer(app.state.auth.close)
-        return TestClient(app)
+        return TestClient(app, base_url="http://127.0.0.1")
 
     return start
 
@@ -133,11 +133,27 @@ def test_lost_keys_keep_a_gateway_closed_and_let_no_other_start(start, keys, cap
 
     poll(client)
     poll(client)
-    assert [chat(client, key) for key in ("a", None)] == [200, 401]
+    assert [chat(client, key) for key in ("a", None)] == [200 if is_corrupt else 401, 401]
     [message] = caplog.messages
     assert "keys/faq/keys.json" in message
     with pytest.raises(ArtifactError if is_corrupt else RemoteError):
         start(planned)
+
+
+def test_keys_that_were_moved_away_revive_no_revoked_key_and_work_once_they_are_back(start, keys, tmp_path):
+    (tmp_path / "keys.txt").write_text("revoked\n")
+    keys.add(make_key("a"))
+    keys.add(make_key("revoked"))
+    keys.revoke("revoked")
+    client = start(plan(api_keys_file=str(tmp_path / "keys.txt")))
+
+    folder = keys.store.root / "keys"
+    away = folder.rename(folder.with_name("away"))
+    poll(client)
+    assert [chat(client, key) for key in ("a", "revoked")] == [401, 401]
+    away.rename(folder)
+    poll(client)
+    assert [chat(client, key) for key in ("a", "revoked")] == [200, 401]
 
 
 def test_a_key_that_is_revoked_in_the_store_is_refused_although_a_file_lists_it(start, keys, tmp_path):

@@ -40,7 +40,7 @@ def run_gateway(tmp_path, tokenizer, monkeypatch):
     @asynccontextmanager
     async def run():
         app = build_gateway_app(plan, Replicas([67] * 10), {}, max_length=MAX_LENGTH, max_concurrent=4)
-        client = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway")
+        client = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1")
         async with app.router.lifespan_context(app), client:
             yield client, app
 

@@ -72,7 +72,7 @@ class Endpoint:
         self.monitoring.add_to(app, fleet)
         add_admin_routes(app, [(fleet, plan)], self.monitoring.drift)
         transport = httpx.ASGITransport(app, raise_app_exceptions=False)
-        self.client = httpx.AsyncClient(transport=transport, base_url="http://gateway")
+        self.client = httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1")
 
     async def ask(self, count: int, model: str = "helper") -> None:
         for seed in range(count):

@@ -46,7 +46,10 @@ def tokenizer():
 @pytest.fixture
 def connect(tokenizer):
     def connect(backend: FakeBackend, **settings) -> TestClient:
-        return TestClient(make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH, page=False, **settings)))
+        return TestClient(
+            make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH, page=False, **settings)),
+            base_url="http://127.0.0.1",
+        )
 
     return connect
 
@@ -135,7 +138,7 @@ def test_models_token_limit_does_not_refuse_logprobs(tokenizer):
     """Only a limit of the client's own is too much for a response; another is lowered."""
     backend = FakeBackend()
     settings = GatewaySettings("tiny", 2**17, page=False, sampling_defaults={"max_new_tokens": 2**16})
-    client = TestClient(make_app(backend, tokenizer, settings))
+    client = TestClient(make_app(backend, tokenizer, settings), base_url="http://127.0.0.1")
     body = BODIES[CHAT] | {"logprobs": True}
     for num_top in (20, 0):
         assert client.post(CHAT, json=body | {"top_logprobs": num_top}).status_code == 200

@@ -67,7 +67,7 @@ def start(collector, small, tokenizer):
 
         transport = httpx.ASGITransport(app, raise_app_exceptions=False)
         async with app.router.lifespan_context(app), httpx.AsyncClient(transport=transport) as client:
-            client.base_url = "http://gateway"
+            client.base_url = "http://127.0.0.1"
             client.app = app
             yield client
         live.stop_tracing()

@@ -2,9 +2,6 @@ from __future__ import annotations
 
 import math
 
-from starlette.testclient import TestClient
-
-from lmray.on_ray.console import make_views_app
 from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores
 from lmray.store.artifacts.leases import LeaseHolder
 from lmray.store.artifacts.overview import MAIN_METRICS, MainScore, choose_main_score, find_main_scores
@@ -12,6 +9,7 @@ from lmray.store.metrics.names import is_metric
 from lmray.store.storage.store import open_store
 from lmray.teams.console.routes import API
 from tests.support.owners import add_run, add_version
+from tests.unit.teams.console.views import connect_views
 
 
 def test_the_main_score_is_a_finite_one_of_the_tuned_model():
@@ -41,7 +39,7 @@ def test_the_console_has_owners_scores_and_endpoints(tmp_path):
     LeaseHolder(store, "desk", "gateway").hold([version.ref])
     add_run(store, "first", "user:ann")
     add_run(store, "second", "user:bob")
-    client = TestClient(make_views_app(store, None), base_url="http://127.0.0.1")
+    client = connect_views(store)
 
     (row,) = client.get(f"{API}/registry").json()["data"][0]["versions"]
     assert (row["owner"], row["score"]["value"], row["endpoints"]) == ("user:ann", 0.9, ["desk"])

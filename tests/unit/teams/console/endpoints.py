@@ -15,7 +15,7 @@ from typing import Any
 import openpyxl
 from fastapi import FastAPI
 
-from lmray.cli.ui import make_console_job
+from lmray.cli.ui import give_key, make_console_job
 from lmray.serve.http.build import ModelReplicas
 from lmray.serve.prepare import prepare_models
 from lmray.serve.replica.live import LiveEngine
@@ -47,12 +47,18 @@ class InProcessReplicas:
         return [await result if inspect.isawaitable(result) else result]
 
 
-def build_console_app(model: Path, store: Path, queue, *overrides: str, cluster: Cluster | None = None) -> FastAPI:
+def build_console_app(
+    model: Path, store: Path, queue, *overrides: str, cluster: Cluster | None = None, has_key: bool = True
+) -> FastAPI:
+    """`app.state.secret` is the key that `lmray ui` makes, if any."""
     changes = (f"engine.max_length={MAX_LENGTH}", "resources.gpus_per_worker=0", "model.dtype=float32", *overrides)
     job = make_console_job([str(model)], port=free_port(), store=str(store), overrides=changes)
+    job, secret = give_key(job) if has_key else (job, None)
     plans = prepare_models(job).values()
     replicas = [ModelReplicas(plan, InProcessReplicas(plan, job.engine), {}, MAX_LENGTH, 4) for plan in plans]
-    return build_endpoint_app(replicas, queue=queue, cluster=cluster)
+    app = build_endpoint_app(replicas, queue=queue, cluster=cluster)
+    app.state.secret = secret
+    return app
 
 
 @contextmanager

@@ -232,7 +232,7 @@ def check_in_this_process(app: FastAPI) -> None:
 def test_from_an_excel_file_to_a_promoted_model_and_its_answer(browser, tiny_model, tmp_path):  # noqa: F811
     queue, template = InlineQueue(), "fine_tuning.job={train: {learning_rate: 0.02}}"
     check_in_this_process(app := build_console_app(tiny_model, tmp_path / "store", queue, template))
-    with serving(app, "/team-a") as url, visiting(browser, f"{url}/console", **LAPTOP) as page:
+    with serving(app, "/team-a") as url, visiting(browser, f"{url}/console#key={app.state.secret}", **LAPTOP) as page:
         add_file(page)
         start_job(page, epochs=12)
         stop_and_resume(page, queue)
@@ -249,7 +249,7 @@ def test_the_encoding_and_the_header_row_can_be_picked(browser, tiny_model, tmp_
     check_in_this_process(app := build_console_app(tiny_model, tmp_path / "store", InlineQueue()))
     rows = "".join(f"Wo ist die Fußmatte {number}?;Rückgabe {number % 2}\r\n" for number in range(12))
     content = f"Hilfe;\r\nKunde;Intern\r\nFrage;Antwort\r\n{rows}".encode("cp1252")
-    with serving(app, "/team-a") as url, visiting(browser, f"{url}/console", **LAPTOP) as page:
+    with serving(app, "/team-a") as url, visiting(browser, f"{url}/console#key={app.state.secret}", **LAPTOP) as page:
         page.locator("input[type=file]").set_input_files({"name": "faq.csv", "mimeType": "text/csv", "buffer": content})
         see(page, "is not UTF-8")
         check_view(page, "encoding")
@@ -267,7 +267,7 @@ def test_an_uncertain_guess_with_several_inputs_can_be_corrected(browser, tiny_m
     check_in_this_process(app := build_console_app(tiny_model, tmp_path / "store", InlineQueue()))
     rows = "".join(f"Box {n},It is {n} days late.,desk {n % 2},level {n % 3}\n" for n in range(12))
     content = f"title,body,team,priority\n{rows}".encode()
-    with serving(app, "/team-a") as url, visiting(browser, f"{url}/console", **LAPTOP) as page:
+    with serving(app, "/team-a") as url, visiting(browser, f"{url}/console#key={app.state.secret}", **LAPTOP) as page:
         page.locator("input[type=file]").set_input_files({"name": "a.csv", "mimeType": "text/csv", "buffer": content})
         see(page, "Check these columns")
         see(page, "assistant: desk 0")

@@ -5,16 +5,15 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from starlette.testclient import TestClient
 
 from lmray.launcher.job_files import save_log
 from lmray.launcher.records import get_record_name
-from lmray.on_ray.console import make_views_app
 from lmray.store.storage.store import open_store
 from lmray.teams.console import job_rows
 from lmray.teams.console.job_rows import RecordFollower, make_rows
 from lmray.teams.console.routes import API
 from tests.support.job_records import DURATION_S, LONG_AGO, make_info, save
+from tests.unit.teams.console.views import connect_views
 
 
 @pytest.fixture
@@ -85,7 +84,7 @@ def test_a_log_is_the_clusters_if_it_has_that_job_and_else_the_stores(store, mon
         return SimpleNamespace(id=id, info=lambda: infos[id], logs=lambda: "live")
 
     monkeypatch.setattr("lmray.on_ray.jobs.submission.find", find)
-    client = TestClient(make_views_app(store, "http://127.0.0.1:1"), base_url="http://127.0.0.1")
+    client = connect_views(store, "http://127.0.0.1:1")
 
     def get(id: str, **query: str):
         return client.get(f"{API}/cluster/jobs/{id}/log", params=query)

@@ -71,8 +71,9 @@ def keyed(tiny_model, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def open_url(tiny_model, tmp_path_factory):
-    """An endpoint without keys, below a route prefix."""
-    with serving(build_console_app(tiny_model, tmp_path_factory.mktemp("open"), InlineQueue()), "/team-a") as url:
+    """An endpoint that needs no key, below a route prefix."""
+    app = build_console_app(tiny_model, tmp_path_factory.mktemp("open"), InlineQueue(), "http.require_api_key=false")
+    with serving(app, "/team-a") as url:
         yield url
 
 
@@ -294,13 +295,11 @@ def test_without_keys_other_origins_and_hosts_are_refused(open_url):
         {"Host": "localhost:9000", "Origin": "http://localhost:9000"},
         {"Host": "[::1]:80"},
     ]
-    for path in ("/console/", f"{API}/runs", "/v1/files", "/v1/fine_tuning/jobs", "/v1/batches"):
+    for path in ("/console/", f"{API}/runs", "/v1/files", "/v1/models"):
         for headers in foreign:
             for method in ("GET", "POST"):
                 assert client.request(method, path, headers=headers).status_code == 403, (path, headers)
         assert all(client.get(path, headers=headers).status_code != 403 for headers in own), path
-    for headers in foreign:
-        assert (response := client.get("/v1/models", headers=headers)).is_success, response.text
 
 
 def test_with_keys_any_host_is_served(keyed):

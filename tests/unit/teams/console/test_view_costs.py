@@ -14,11 +14,9 @@ from types import SimpleNamespace
 import obstore
 import pytest
 from obstore.store import MemoryStore
-from starlette.testclient import TestClient
 
 from lmray.launcher.records import encode_record
 from lmray.launcher.state import JobRecord
-from lmray.on_ray.console import make_views_app
 from lmray.store.audit.log import HEAD, AuditLog, Entry, format_time, to_key
 from lmray.store.audit.recent import RecentEntries
 from lmray.store.storage import bucket_store, listings
@@ -32,6 +30,7 @@ from lmray.teams.files import FileRecord
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.teams.records import Records
 from lmray.teams.service import Teams
+from tests.unit.teams.console.views import connect_views
 
 SWEEP = {
     "kind": "sweep",
@@ -154,7 +153,7 @@ def fill_store(size: int):
 def measure_polls(buckets: Buckets, size: int) -> dict[str, tuple[int, int]]:
     """The requests and the listed keys of one poll of each view, after the first."""
     store = fill_store(size)
-    client = TestClient(make_views_app(store, None), base_url="http://127.0.0.1")
+    client = connect_views(store)
     files = Records(store, "console", FileRecord)
     polls = {view: lambda path=path: client.get(API + path).raise_for_status() for view, path in VIEWS.items()}
     polls["a team's latest 100"] = lambda: list(islice(files.iterate("ann"), 100))
@@ -188,7 +187,7 @@ def test_a_poll_is_cheap_with_10_000_jobs_and_runs(buckets):
 def test_a_new_run_in_a_large_store_shows_after_its_interval(buckets, monkeypatch):
     monkeypatch.setattr(listings, "PAGE_KEYS", 2)
     store = fill_store(4)
-    client = TestClient(make_views_app(store, None), base_url="http://127.0.0.1")
+    client = connect_views(store)
     assert client.get(f"{API}/runs?search=ann").json()["data"][0]["label"] == "ann / tickets"
 
     store.put("runs/fresh/job.yaml", b"kind: train")

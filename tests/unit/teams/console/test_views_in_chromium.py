@@ -27,6 +27,7 @@ from tests.support.job_records import make_info, save
 from tests.unit.serve.http.test_page_in_chromium import HOSTILE, browser, visiting  # noqa: F401
 from tests.unit.teams.console.endpoints import build_console_app, serving
 from tests.unit.teams.console.test_console_in_chromium import LAPTOP, check_view, expect, see
+from tests.unit.teams.console.views import KEY, SECRET
 from tests.unit.teams.queues import InlineQueue
 
 pytestmark = [pytest.mark.slow, pytest.mark.draws]
@@ -56,8 +57,8 @@ def test_runs_are_searched_sorted_followed_and_compared(browser, tiny_model, tin
         run_here(job, tmp_path / "scratch", stop_at=20 if job is jobs[2] else None)
     store.put("runs/odd/job.yaml", f"format: 1\nkind: train\nnote: {HOSTILE!r}".encode())
     with (
-        listening(make_views_app(store, None)) as url,
-        visiting(browser, url, **LAPTOP) as page,
+        listening(make_views_app(store, KEY, None)) as url,
+        visiting(browser, f"{url}/#key={SECRET}", **LAPTOP) as page,
         write_lock(run_folder(jobs[2])),
     ):
         names = page.locator("tbody a")
@@ -95,7 +96,10 @@ def test_sweep_is_followed_and_a_trial_promoted(browser, tiny_model, tiny_data, 
     tree |= {"space": {"adapter.r": {"choice": [1, 2, 4, 8]}}, "search": {"num_trials": 4}}
     tree |= {"objectives": {"eval.loss": "min", "model.parameters": "min"}}
     seen = []
-    with listening(make_views_app(store, None)) as url, visiting(browser, url, **LAPTOP) as page:
+    with (
+        listening(make_views_app(store, KEY, None)) as url,
+        visiting(browser, f"{url}/#key={SECRET}", **LAPTOP) as page,
+    ):
 
         def look(engine, trial, until):
             if len(engine.trained) == 2 and not seen:
@@ -128,6 +132,7 @@ def test_operator_sees_the_queue_and_the_endpoint(browser, tiny_model, tiny_data
     app = build_console_app(tiny_model, tmp_path / "store", InlineQueue(), cluster=RayCluster(lambda: None))
     request = tiny_job(tiny_model, tiny_data, tmp_path).request_resources()
     with serving(app) as url, JobTracker("big-1") as tracker, httpx.Client(base_url=url, trust_env=False) as http:
+        http.headers["Authorization"] = f"Bearer {app.state.secret}"
         tracker.apply(describe_job("train", "big", request, str(tmp_path / "store")))
         tracker.apply(Waiting("waits for 8 GPUs; 1 ahead in the queue"))
         model = http.get("/v1/models").json()["data"][0]["id"]
@@ -136,7 +141,9 @@ def test_operator_sees_the_queue_and_the_endpoint(browser, tiny_model, tiny_data
         ).raise_for_status()
         file = http.post("/v1/files", files={"file": ("a.jsonl", b"{}")}, data={"purpose": "fine-tune"}).json()["id"]
         id = http.post("/v1/fine_tuning/jobs", json={"model": model, "training_file": file}).json()["id"]
-        with visiting(browser, f"{url}/console/#/cluster", **LAPTOP) as page:
+        with visiting(browser, f"{url}/console/#key={app.state.secret}", **LAPTOP) as page:
+            page.get_by_role("link", name="Cluster").click()
+            assert app.state.secret not in page.url
             see(page, "The job waits for 8 GPUs; 1 ahead in the queue")
             page.get_by_role("button", name="Stop").click()
             expect(page.get_by_role("button", name="Resume")).to_be_visible()
@@ -170,7 +177,10 @@ def test_operator_sees_causes_logs_and_what_can_be_resumed(browser, tmp_path):  
         EndpointStatus("new", "starting", None, "new-1", None, {}, phase="waits for 8 GPUs"),
     ]
 
-    with listening(make_views_app(store, None)) as url, visiting(browser, url, **LAPTOP) as page:
+    with (
+        listening(make_views_app(store, KEY, None)) as url,
+        visiting(browser, f"{url}/#key={SECRET}", **LAPTOP) as page,
+    ):
         page.route("**/api/cluster", lambda route: route.fulfill(json=cluster))
         page.get_by_role("link", name="Cluster").click()
         buttons = page.get_by_role("button", name="Resume")
