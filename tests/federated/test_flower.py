@@ -90,18 +90,21 @@ class Federation:
             command, env=self.variables, cwd=self.folder, stdout=log, stderr=log, start_new_session=True
         )
 
-    def server(self, *more: str) -> None:
+    def server(self, registered: tuple[str, ...] = NAMES) -> None:
         tls = [word for name, path in self.tls.items() for word in (f"--ssl-{name}", path)]
         database = ["--database", str(self.folder / "flower.db"), "--disable-runtime-dependency-installation"]
-        self.start("server", str(TOOLS / "flower-superlink"), "--port", str(self.port), *tls, *database, *more)
+        options = ["--port", str(self.port), "--enable-supernode-auth", *tls, *database]
+        self.start("server", str(TOOLS / "flower-superlink"), *options)
+        for name in registered:
+            poll_until(lambda name=name: self.register(name) == 0, f"server that takes the key of {name}")
 
     def register(self, name: str) -> int:
-        """Registers a site's key with the server, and returns the exit code."""
+        """Registers a site's key under its name, and returns the exit code."""
         facts = {"address": f"127.0.0.1:{self.port}", "root-certificates": str(self.folder / "ca.pem")}
         lines = ["[superlink.here]", *(f"{key} = {json.dumps(value)}" for key, value in facts.items())]
         (self.folder / "flower").mkdir(exist_ok=True)
         (self.folder / "flower" / "config.toml").write_text("\n".join(lines) + "\n")
-        command = [str(TOOLS / "flwr"), "supernode", "register", f"{name}.pub", "here"]
+        command = [str(TOOLS / "flwr"), "supernode", "register", f"{name}.pub", "here", "--name", name]
         return subprocess.run(command, env=self.variables, cwd=self.folder, capture_output=True).returncode
 
     def site(self, name: str) -> None:
@@ -125,7 +128,8 @@ def federation(tmp_path):
     for at, name in enumerate(NAMES):
         write_jsonl(tmp_path / f"{name}.jsonl", rows[at :: len(NAMES)])
         policy = {"site": {"name": name, "data": [{"source": f"{name}.jsonl"}]}, "storage": f"store-{name}"}
-        policy |= {"superlink": link, "agrees": {"models": [str(model)], "max_rounds": 4}}
+        policy |= {"superlink": link, "private_key": name, "agrees": {"models": [str(model)], "max_rounds": 4}}
+        subprocess.run(["ssh-keygen", "-q", "-t", "ecdsa", "-b", "384", "-N", "", "-f", tmp_path / name], check=True)
         (tmp_path / f"{name}.yaml").write_text(yaml.safe_dump(policy))
     trained = {
         "name": "job",
@@ -168,7 +172,7 @@ def test_federation_survives_site_and_server_restarts(federation):
     federation.site("west")
     poll_until(lambda: len(read_rounds(run)) >= 2, "second round")
     federation.kill("server")
-    federation.server()
+    federation.server(registered=())
     assert federation.running["run"].wait(TIMEOUT_S) == 0, federation.log("run")[-3000:]
     found = read_rounds(run)
     assert len(found) == 3 and (run / "result.json").is_file()
@@ -179,15 +183,10 @@ def test_federation_survives_site_and_server_restarts(federation):
 
 
 def test_only_sites_with_registered_keys_connect(federation):
-    """West has a key too, but it is not registered."""
-    for name in NAMES[1:]:
-        key = federation.folder / name
-        subprocess.run(["ssh-keygen", "-q", "-t", "ecdsa", "-b", "384", "-N", "", "-f", str(key)], check=True)
-        policy = yaml.safe_load((federation.folder / f"{name}.yaml").read_text()) | {"private_key": name}
-        (federation.folder / f"{name}.yaml").write_text(yaml.safe_dump(policy))
-    federation.server("--enable-supernode-auth")
-    for name in NAMES[1:3]:
-        poll_until(lambda name=name: federation.register(name) == 0, f"server that takes the key of {name}")
+    """North has no key, and that of west is not registered."""
+    policy = yaml.safe_load((federation.folder / "north.yaml").read_text()) | {"private_key": None}
+    (federation.folder / "north.yaml").write_text(yaml.safe_dump(policy))
+    federation.server(registered=NAMES[1:3])
     for name in NAMES:
         federation.site(name)
     poll_until(lambda: federation.running["north"].poll() is not None, "refusal of a site without a key")

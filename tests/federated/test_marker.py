@@ -22,13 +22,14 @@ pytest.importorskip("flwr", reason="needs flwr, in a separate environment: `make
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp.client_app import LoadClientAppError
 from flwr.common.serde import message_to_proto
+from flwr.proto.node_pb2 import NodeInfo
 from flwr.supercore.task_identity import TaskIdentity
 from flwr.supernode import cli
 from flwr.supernode.runtime import run_clientapp
 
 from lmray.config import dump
 from lmray.config.tree import merge
-from lmray.errors import ConfigError
+from lmray.errors import ConfigError, RemoteError
 from lmray.federate.flower import server
 from lmray.federate.flower.client import app
 from lmray.federate.flower.node import run_client_app
@@ -62,18 +63,23 @@ class Grid:
 
     def __init__(self, monkeypatch):
         self.policies = {}
+        self.registered = {}
         self.replies = []
         self._monkeypatch = monkeypatch
         self._contexts = {}
 
-    def add_site(self, policy):
+    def add_site(self, policy, registered=""):
         node = 11 + len(self.policies)
+        self.registered[node] = registered
         self.policies[node] = policy
         self._contexts[node] = Context(1, node, {}, RecordDict(), {})
         return node
 
     def get_node_ids(self):
         return list(self.policies)
+
+    def get_nodes(self):
+        return [NodeInfo(node_id=node, name=name) for node, name in self.registered.items()]
 
     def push_messages(self, messages):
         (message,) = messages
@@ -174,6 +180,31 @@ def test_failed_import_gets_the_fixed_text_of_flower(monkeypatch):
     monkeypatch.setitem(sys.modules, "lmray.federate.flower.client", None)
     with pytest.raises(LoadClientAppError):
         run_client_app()
+
+
+@pytest.mark.parametrize("registered", ["", "south", "stranger"])
+def test_a_node_is_only_the_site_under_whose_name_it_is_registered(grid, model, tmp_path, monkeypatch, registered):
+    monkeypatch.setattr(server, "WAIT_S", 0.0)
+    link = {"address": "127.0.0.1:9092", "root_certificates": "ca.pem"}
+    job = FederateJob.model_validate(make_tree(model, superlink=link, sites=SECURE["sites"]))
+    north = write_site(tmp_path, model, "north")
+    nodes = server.Nodes(grid, job)
+
+    other = grid.add_site(north, registered)
+    with pytest.raises(RemoteError, match=r"0 of 2 sites(?s:.*)--name NAME"):
+        nodes.describe_sites()
+    grid.add_site(north, "north")
+    assert [one["means"]["site"]["name"] for one in nodes.describe_sites()] == ["north"]
+
+    to_other = [reply for reply in grid.replies if reply.metadata.src_node_id == other]
+    assert all(reply.metadata.message_type == "query" for reply in to_other), "it must not get the job"
+
+
+def test_a_site_cannot_describe_itself_as_another(grid, model, tmp_path, monkeypatch):
+    monkeypatch.setattr(SiteHandler, "describe", lambda *_: ({"means": {"site": {"name": "south"}}}, b""))
+    grid.add_site(write_site(tmp_path, model, "north"), "north")
+    with pytest.raises(RemoteError, match="another name"):
+        server.Nodes(grid, FederateJob.model_validate(make_tree(model))).describe_sites()
 
 
 @pytest.mark.parametrize("fields", [{"protect": {"tolerance": None}}, SECURE], ids=["plain", "secure"])

@@ -68,7 +68,7 @@ class SitePolicy(Job):
     """The site's name, hardware and data. The data never leaves it."""
     superlink: Superlink
     private_key: Annotated[str | None, HoldsPath()] = None
-    """Private key file that authenticates the site. Without one, anyone who reaches the server can impersonate it."""
+    """Private key file that authenticates the site. Only a server on loopback without TLS takes a site without one."""
     agrees: SiteLimits
 
     @property

@@ -46,11 +46,19 @@ DISCONNECT_TIMEOUT_S = 15.0
 """Time after which a node that the server no longer lists has disconnected."""
 WAIT_S = 600.0
 """Maximum wait for sites to connect."""
+REGISTER_HINT = (
+    "start the server with --enable-supernode-auth, and register each site's public key under the `site.name` of its "
+    "policy: `flwr supernode register KEY.pub SUPERLINK --name NAME`"
+)
 app = import_module("flwr.serverapp").ServerApp()
 
 
 class Nodes:
-    """Implements `lmray.federate.program.Sites` by mapping site names to Flower node ids."""
+    """Implements `lmray.federate.program.Sites` by mapping site names to Flower node ids.
+
+    A node is the site under whose name the coordinator has registered its key. Only a server on loopback without TLS,
+    which no other organization's site connects to, believes a node that has no registered name.
+    """
 
     def __init__(self, grid: Grid, job: FederateJob):
         self._grid = grid
@@ -58,6 +66,8 @@ class Nodes:
         self._lock = threading.RLock()
         self._sites: dict[str, int] = {}
         self._nodes: dict[int, str] = {}
+        self._refused: set[int] = set()
+        self._trusts_claims = job.superlink is not None and job.superlink.is_local
         self._job_tree = redact_for_sites(dump(job))
         self._names = {site.name for site in job.sites}
 
@@ -114,28 +124,52 @@ class Nodes:
         connected = [site.name for site in self._job.sites if site.name in self._sites]
         if len(connected) < self._job.protect.min_sites:
             problem = f"{len(connected)} of {len(self._names)} sites connected, {self._job.protect.min_sites} required"
-            raise RemoteError(f"federation `{self._job.name}`", problem, hint="run `lmray site POLICY` at each site")
+            hint = REGISTER_HINT if self._refused else "run `lmray site POLICY` at each site"
+            raise RemoteError(f"federation `{self._job.name}`", problem, hint=hint)
         with ThreadPoolExecutor(len(connected)) as pool:
-            return [*pool.map(lambda name: self._request(name, "query.means", {"job": self._job_tree})[0], connected)]
+            return [*pool.map(self._describe_site, connected)]
 
     def _refresh_sites(self) -> dict[str, int]:
-        """The node ids of connected sites, by name. Asks new nodes for their names."""
+        """The node ids of connected sites, by name. Checks the names of new nodes."""
         with self._lock:
-            nodes = set(self._grid.get_node_ids())
-            self._sites = {name: node for name, node in self._sites.items() if node in nodes}
-            self._nodes = {node: name for node, name in self._nodes.items() if node in nodes}
-            new = {node: self._send(node, "query", {}) for node in nodes - self._nodes.keys()}
-            for node, message in new.items():
+            registered = {node.node_id: node.name for node in self._grid.get_nodes()}
+            self._sites = {name: node for name, node in self._sites.items() if node in registered}
+            self._nodes = {node: name for node, name in self._nodes.items() if node in registered}
+            self._refused &= registered.keys()
+
+            queries = {}
+            for node in registered.keys() - self._nodes.keys() - self._refused:
+                if registered[node] in self._names or (not registered[node] and self._trusts_claims):
+                    queries[node] = self._send(node, "query", {})
+                else:
+                    self._refuse(node, "is not registered under the name of one of the job's sites")
+
+            for node, message in queries.items():
                 reply, _ = self._receive(message, node)
                 if "error" in reply:
                     raise decode_error(f"node {node}", reply)
+                if registered[node] and reply["name"] != registered[node]:
+                    self._refuse(node, f"is registered as site `{registered[node]}`, and claims another name")
+                    continue
                 self._nodes[node] = reply["name"]
-                if self._nodes[node] in self._sites:  # a reconnect or an impostor: the server forgets nodes that left
+                if self._nodes[node] in self._sites:  # a reconnect: the server forgets nodes that left
                     logger.warning(f"a second node claims to be site `{self._nodes[node]}`; using the first")
+
             for node, name in self._nodes.items():
                 if name in self._names:
                     self._sites.setdefault(name, node)
             return self._sites
+
+    def _refuse(self, node: int, problem: str) -> None:
+        """Leaves `node` out for as long as it stays connected."""
+        self._refused.add(node)
+        logger.warning(f"node {node} {problem}, so it takes no part\n  hint: {REGISTER_HINT}")
+
+    def _describe_site(self, name: str) -> dict[str, Any]:
+        description, _ = self._request(name, "query.means", {"job": self._job_tree})
+        if description["means"]["site"]["name"] != name:
+            raise RemoteError(f"site `{name}`", "describes itself under another name", hint="remove it from `sites`")
+        return description
 
     def _request(
         self, name: str, kind: str, head: Mapping[str, Any], body: bytes = b"", round_: int = 0
