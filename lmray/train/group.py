@@ -7,8 +7,10 @@ model's collectives timing out. Commits have their own group, because two thread
 
 from __future__ import annotations
 
+import os
 import platform
 import secrets
+import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
@@ -241,7 +243,22 @@ def join_process_group(device: str, step_timeout_s: float | None) -> None:
     """Joins the process group of RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. All ranks must use one device type."""
     if device.startswith("cuda"):
         torch.cuda.set_device(device)
-    dist.init_process_group(choose_backend(device), timeout=collective_timeout(step_timeout_s))
+
+    rank = int(os.environ["RANK"])
+    world_size = int(os.environ["WORLD_SIZE"])
+    address = os.environ["MASTER_ADDR"]
+    port = int(os.environ["MASTER_PORT"])
+    timeout = collective_timeout(step_timeout_s)
+
+    # The store asks for no token, and by itself would listen on all interfaces.
+    listener = None
+    if rank == 0:
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        with suppress(OSError):  # behind NAT, no interface has the node's address
+            listener = socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN).detach()
+
+    store = dist.TCPStore(address, port, world_size, rank == 0, timeout, multi_tenant=True, master_listen_fd=listener)
+    dist.init_process_group(choose_backend(device), store=store, rank=rank, world_size=world_size, timeout=timeout)
 
 
 def choose_backend(device: str) -> str:

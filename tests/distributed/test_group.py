@@ -5,8 +5,11 @@ from __future__ import annotations
 import json
 import os
 import threading
+from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
+import psutil
 import pytest
 
 from lmray.errors import CapacityError, CheckpointError, ConfigError, DataError
@@ -43,6 +46,24 @@ def part(folder: Path, rank: int) -> Path:
     if rank == 0:
         (path / "progress.json").write_text("{}", encoding="utf-8")
     return path
+
+
+def _list_listeners(rank: int, folder: Path) -> set[str]:
+    rendezvous = import_module("lmray.on_ray.train.rendezvous")  # the ranks of the other tests need no Ray
+
+    place = mock.Mock()
+    place.get_world_rank.return_value = place.get_local_rank.return_value = rank
+    place.get_world_size.return_value = place.get_local_world_size.return_value = 2
+    os.environ["GLOO_SOCKET_IFNAME"] = "between-nodes"
+    with mock.patch("ray.train.get_context", return_value=place):
+        rendezvous._set_environment("127.0.0.2", int(os.environ["MASTER_PORT"]))
+
+    with torchrun_context(folder):
+        return {one.laddr.ip for one in psutil.Process().net_connections() if one.status == psutil.CONN_LISTEN}
+
+
+def test_workers_of_one_machine_listen_only_on_loopback(tmp_path):
+    assert run_ranks(2, _list_listeners, tmp_path / "run") == [{"127.0.0.1"}] * 2
 
 
 def _report(rank: int, folder: Path, parts: Path) -> tuple[str | None, list[str]]:

@@ -20,10 +20,11 @@ IMPORT_GC_THRESHOLD = 100_000
 """Allocations between two garbage collections while a worker imports torch. At Python's default, collections take a
 tenth of that time."""
 _USUAL_GC_THRESHOLDS = gc.get_threshold()
+LOOPBACK = "127.0.0.1"
 
 
 class RendezvousConfig(BackendConfig):
-    """Runs in the controller. The rendezvous is on worker 0's node."""
+    """Runs in the controller. The rendezvous is on worker 0's node, and on its loopback if it has all workers."""
 
     @property
     def backend_cls(self) -> type[Backend]:
@@ -69,6 +70,11 @@ def _set_environment(address: str, port: int) -> None:
     variables |= {"RANK": context.get_world_rank(), "WORLD_SIZE": context.get_world_size()}
     variables |= {"LOCAL_RANK": context.get_local_rank(), "LOCAL_WORLD_SIZE": context.get_local_world_size()}
     os.environ |= {name: str(value) for name, value in variables.items()}
-    # Gloo would bind what the host name resolves to: 127.0.1.1 on Debian and Ubuntu, which other nodes cannot reach.
-    if (interface := find_interface(ray.util.get_node_ip_address())) is not None:
+
+    if context.get_local_world_size() == context.get_world_size():
+        # The group asks for no token, so no other machine may reach it. A node's own settings are for other groups.
+        interface = find_interface(LOOPBACK) or "lo"
+        os.environ |= {"MASTER_ADDR": LOOPBACK, "GLOO_SOCKET_IFNAME": interface, "NCCL_SOCKET_IFNAME": interface}
+    elif (interface := find_interface(ray.util.get_node_ip_address())) is not None:
+        # Gloo would bind what the host name resolves to: 127.0.1.1 on Debian and Ubuntu, which no other node reaches.
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
