@@ -124,7 +124,8 @@ def test_node_types_of_kuberay(monkeypatch, tmp_path):
 
     module = "ray.autoscaler._private.kuberay.autoscaling_config.node_provider.KubernetesHttpApiClient"
     monkeypatch.setattr(module, Kubernetes)
-    monkeypatch.setattr(autoscaler, "BOOTSTRAP_CONFIG", tmp_path / "none")
+    monkeypatch.setattr(autoscaler, "BOOTSTRAP_CONFIG", tmp_path / "config.yaml")
+    (tmp_path / "config.yaml").write_text("{}\n")  # as in the image
     monkeypatch.setattr(autoscaler, "NAMESPACE_FILE", tmp_path / "namespace")
     (tmp_path / "namespace").write_text("ml")
     monkeypatch.setenv("RAY_CLUSTER_NAME", "models")

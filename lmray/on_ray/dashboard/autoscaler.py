@@ -24,7 +24,8 @@ from lmray.on_ray.dashboard.queue_state import READ_ERRORS, make_fetch
 from lmray.scheduling.queue import Cluster, NodeSpec
 
 BOOTSTRAP_CONFIG = Path("~/ray_bootstrap_config.yaml")
-"""The cluster's configuration file, on the head of a cluster made by `ray up`."""
+"""The cluster's configuration file, on the head of a cluster made by `ray up`. The other heads of `cluster/` have an
+empty mapping there, which keeps Ray from asking the clouds' metadata addresses."""
 NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 MONITOR_PROGRAMS = ("/autoscaler/v2/monitor.py", "/autoscaler/_private/monitor.py")
 CACHE_S = 60.0
@@ -118,8 +119,9 @@ def read_max_nodes() -> int | None:
 def read_node_types() -> NodeTypes:
     """The node types of this head's autoscaler with their maximum counts; empty if unknown."""
     with suppress(Exception):  # from Ray, Kubernetes or YAML; the job then waits for any node
-        if (path := BOOTSTRAP_CONFIG.expanduser()).is_file():
-            return parse_node_types(yaml.safe_load(path.read_text(encoding="utf-8")))
+        path = BOOTSTRAP_CONFIG.expanduser()
+        if path.is_file() and (config := yaml.safe_load(path.read_text(encoding="utf-8"))):
+            return parse_node_types(config)
         if "RAY_CLUSTER_NAME" in os.environ and NAMESPACE_FILE.is_file():  # KubeRay
             return _read_kuberay_node_types(os.environ["RAY_CLUSTER_NAME"])
     return ()

@@ -78,6 +78,23 @@ def test_systemd_takes_the_service(tmp_path):
     assert UNIT.name not in checked.stderr, checked.stderr
 
 
+def test_every_head_has_the_file_that_keeps_ray_from_the_metadata_addresses(machines, tmp_path):
+    name = "ray_bootstrap_config.yaml"
+    unit = UNIT.read_text(encoding="utf-8")
+    image = (CLUSTER / "Dockerfile").read_text(encoding="utf-8")
+    (home,) = re.findall(r" HOME=(\S+)", unit)
+    (before_start,) = re.findall(rf"^ExecStartPre=(.*{name}.*)", unit, re.MULTILINE)
+    (in_image,) = re.findall(rf"^RUN (.*{name})", image, re.MULTILINE)
+    assert "useradd --uid 1000 --create-home lmray" in image
+
+    for command, folder in ((before_start, home), (in_image, "/home/lmray")):
+        assert f"> {folder}/{name}" in command
+        subprocess.run(command.replace(folder, str(tmp_path)), shell=True, check=True)
+        assert yaml.safe_load((tmp_path / name).read_text()) == {}
+        (tmp_path / name).unlink()
+    assert f"--autoscaling-config=~/{name}" in machines["head_start_ray_commands"][-1], "`ray up` writes that file"
+
+
 def test_the_image_has_the_versions_that_lmray_is_tested_with():
     text = (CLUSTER / "Dockerfile").read_text(encoding="utf-8")
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
