@@ -72,5 +72,5 @@ ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64:/usr/local/nvidia/lib \
 ENV PYTHONUNBUFFERED=1 RAY_USAGE_STATS_ENABLED=0
 
 # Without this file, a Ray head asks the clouds' metadata addresses where it runs, even with usage statistics off.
-RUN echo '{}' > /home/lmray/ray_bootstrap_config.yaml
+RUN echo '{}' > ~lmray/ray_bootstrap_config.yaml
 USER 1000

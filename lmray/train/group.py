@@ -257,7 +257,9 @@ def join_process_group(device: str, step_timeout_s: float | None) -> None:
         with suppress(OSError):  # behind NAT, no interface has the node's address
             listener = socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN).detach()
 
-    store = dist.TCPStore(address, port, world_size, rank == 0, timeout, multi_tenant=True, master_listen_fd=listener)
+    store = dist.TCPStore(  # type: ignore[attr-defined]
+        address, port, world_size, is_master=rank == 0, timeout=timeout, multi_tenant=True, master_listen_fd=listener
+    )
     dist.init_process_group(choose_backend(device), store=store, rank=rank, world_size=world_size, timeout=timeout)
 
 

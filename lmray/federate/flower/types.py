@@ -34,10 +34,18 @@ class Context(Protocol):
     run_config: Mapping[str, Any]
 
 
+class Node(Protocol):
+    node_id: int
+    name: str
+    """The name under which the coordinator has registered the node's key; empty without one."""
+
+
 class Grid(Protocol):
     """The server's connection to the nodes."""
 
     def get_node_ids(self) -> Iterable[int]: ...
+
+    def get_nodes(self) -> Iterable[Node]: ...
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]: ...
 

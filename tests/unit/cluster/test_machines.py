@@ -87,7 +87,7 @@ def test_every_head_has_the_file_that_keeps_ray_from_the_metadata_addresses(mach
     (in_image,) = re.findall(rf"^RUN (.*{name})", image, re.MULTILINE)
     assert "useradd --uid 1000 --create-home lmray" in image
 
-    for command, folder in ((before_start, home), (in_image, "/home/lmray")):
+    for command, folder in ((before_start, home), (in_image, "~lmray")):
         assert f"> {folder}/{name}" in command
         subprocess.run(command.replace(folder, str(tmp_path)), shell=True, check=True)
         assert yaml.safe_load((tmp_path / name).read_text()) == {}

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.integration
 
 schemathesis = pytest.importorskip("schemathesis")
 NUM_EXAMPLES = 40
+LOOPBACK = {"Host": "127.0.0.1"}
 UNKNOWABLE = ("positive_data_acceptance",)
 """A schema cannot express which models are served or which fields contradict each other."""
 
@@ -33,7 +34,7 @@ def app_with(keys=()):
 
 
 OPEN, LOCKED = app_with(), app_with((key("mine", metrics=True),))
-schema = schemathesis.openapi.from_asgi("/openapi.json", OPEN)
+schema = schemathesis.openapi.from_asgi("/openapi.json", OPEN, headers=LOOPBACK)
 locked = schemathesis.openapi.from_asgi("/openapi.json", LOCKED)
 few = settings(
     max_examples=NUM_EXAMPLES, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck), database=None
@@ -45,7 +46,7 @@ def excluded() -> list[Any]:
 
 
 # Without a parameter of pytest's own, pytest 9.2 leaves the route out of the test's id.
-@pytest.mark.parametrize("headers", [{}], ids=["anonymous"])
+@pytest.mark.parametrize("headers", [LOOPBACK], ids=["anonymous"])
 @pytest.mark.slow  # differs from the next test only in authentication
 @schema.parametrize()
 @few

@@ -14,6 +14,7 @@ from lmray.store.artifacts.leases import list_served_versions
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import sha256_json
 from lmray.store.upgrade.formats import FORMAT
+from lmray.store.upgrade.jobs import upgrade_job
 from lmray.teams.batch_record import PROGRAM, BatchRecord
 from lmray.teams.dispatcher import Dispatcher
 from lmray.teams.fine_tuned import FineTunedModel, list_fine_tuned
@@ -108,3 +109,9 @@ def test_keys_of_a_newer_format_are_refused(store):
     put(store, "keys/chat/keys.json", {"format": FORMAT + 1, "keys": []})
     with pytest.raises(ArtifactError, match="upgrade lmray"):
         KeyStore(store, "chat").read()
+
+
+@pytest.mark.parametrize(("stored", "upgraded"), [(False, None), (True, True)])
+def test_an_old_default_does_not_open_a_resumed_endpoints_files(stored, upgraded):
+    values, written = upgrade_job({"kind": "serve", "http": {"require_api_key": stored}}, "job.yaml")
+    assert values["http"]["require_api_key"] is upgraded and ("http.require_api_key" in written) == stored

@@ -85,7 +85,10 @@ def test_runs_are_searched_sorted_followed_and_compared(browser, tiny_model, tin
         page.goto(f"{url}/console/#/compare/odd/rank-2")
         see(page, "onerror")
         check_view(page, "hostile-setting")
-        assert httpx.get(f"{url}/console/api/curves?run=../runs/odd", trust_env=False).status_code == 404
+        headers = {"Authorization": f"Bearer {SECRET}"}
+        assert (
+            httpx.get(f"{url}/console/api/curves?run=../runs/odd", headers=headers, trust_env=False).status_code == 404
+        )
         assert httpx.get(f"{url}/console/api/runs", headers={"Host": "a.example"}, trust_env=False).status_code == 403
 
 
