@@ -18,6 +18,8 @@ from tests.unit.teams.console.views import SECRET, connect_views
 from tests.unit.teams.endpoints import chat_rows, to_jsonl
 from tests.unit.teams.queues import FakeQueue
 
+pytestmark = pytest.mark.integration
+
 PAGES = {"GET /", "GET /console", "GET /console/", "GET /console/x"}
 INFERENCE = {
     *(f"GET /{path}" for path in ("health", "ready", "openapi.json", "metrics", "load", "v1/models", "v1/models/x")),
