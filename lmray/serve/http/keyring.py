@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from lmray.common.logs import get_logger
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.serve.key_store import KeyStore, StoredKey
-from lmray.serve.keys import ApiKey, FileKeys, StoredKeysPlan, find_key, has_names, hash_key, parse_keys
+from lmray.serve.keys import ApiKey, FileKeys, StoredKeysPlan, find_key, has_names, hash_key, parse_keys, select_listed
 from lmray.store.storage.store import open_store
 
 POLL_S = 5.0
@@ -119,7 +119,8 @@ class StoredKeyring:
 class Keyring:
     """Follows the file of keys that came from `read_keys`; other keys stay as they are.
 
-    A file that is deleted or has no keys revokes all of them. An unreadable or invalid one leaves the last good keys.
+    A file that is deleted or has no keys revokes all of them. An unreadable one leaves the last good keys, and an
+    invalid one those that it still lists.
     """
 
     def __init__(self, keys: tuple[ApiKey, ...]):
@@ -162,9 +163,10 @@ class Keyring:
     def _read(self, source: FileKeys) -> tuple[ApiKey, ...] | None:
         """Reads the keys from their file. Returns None if it is unusable, which is logged once per cause."""
         keys = None
+        content = b""
         try:
-            with open(source.path, "rb"):
-                keys = parse_keys(source.path, field=source.field)
+            content = source.path.read_bytes()
+            keys = parse_keys(source.path, field=source.field)
         except (FileNotFoundError, NotADirectoryError):
             keys = ()
             cause = f"is missing on {socket.gethostname()}"
@@ -173,6 +175,7 @@ class Keyring:
             cause = f"cannot be read on {socket.gethostname()}: {error.strerror}"
             hint = "it must be at this path on the node that runs the gateway"
         except ConfigError as error:  # its text may quote a key that was pasted in place of a hash
+            keys = select_listed(self._keys, content)
             cause = f"is invalid ({error.where})"
             hint = "`lmray check` on the endpoint's job prints the reason"
         else:
@@ -180,7 +183,7 @@ class Keyring:
             return keys
         if cause != self._last_error:
             self._last_error = cause
-            effect = f"the last {len(self._keys)} good key(s) stay valid" if keys is None else "its keys are refused"
+            effect = f"{len(self._keys if keys is None else keys)} of its keys stay valid"
             logger.error("%s: %s %s; %s\n  hint: %s", source.field, source.path, cause, effect, hint)
         return keys
 

@@ -16,7 +16,7 @@ from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.keyring import Keyring
-from lmray.serve.keys import ADMIN_FIELD, read_keys
+from lmray.serve.keys import ADMIN_FIELD, hash_key, read_keys
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
@@ -103,21 +103,23 @@ def test_an_emptied_file_admits_nobody(start, tmp_path, name, empty):
 @pytest.mark.parametrize(
     ("broken", "cause"),
     [
-        ("keys: [", "is invalid"),
-        ("keys: [{name: b, sha256: pasted-secret}]", "is invalid"),
+        ("keys: [{name: second, sha256: SECOND}\n# sha256: THIRD", "is invalid"),
+        ("keys: [{name: second, sha256: SECOND}, {name: b, sha256: pasted-secret}]", "is invalid"),
     ],
 )
-def test_a_broken_file_keeps_the_last_good_keys_and_is_logged_once(tmp_path, caplog, broken, cause):
+def test_a_broken_file_keeps_only_the_keys_that_it_still_lists_and_is_logged_once(tmp_path, caplog, broken, cause):
     path = write(tmp_path / "keys.yaml", format_yaml(first={}))
-    keyring = Keyring(read_keys(str(path)))
-    write(path, format_yaml(second={}))
+    at_start = read_keys(str(path))
+    keyring = Keyring(at_start)
+    write(path, format_yaml(second={}, third={}))
     reload(keyring)
     caplog.clear()
-    write(path, broken)
+    write(path, broken.replace("SECOND", hash_key("second")).replace("THIRD", hash_key("third")))
     reload(keyring)
     reload(keyring)
-    assert keyring.find("second") and not keyring.find("first")
-    (message,) = caplog.messages
+    assert [key.name for key in keyring.keys] == ["second"]
+    (message,) = [message for message in caplog.messages if "reloaded" not in message]
+    assert not Keyring(at_start).find("first"), "a restarted gateway must not revive it"
     assert f"{path} {cause}" in message and "pasted-secret" not in message
 
 
