@@ -1,7 +1,7 @@
 """Examples on disk: JSON lines plus a small index. Loaded lazily, so a dataset may exceed memory.
 
-A row is mapped once. Only if a plug-in's example has values that JSON would change, such as a set, is its row stored
-instead, and mapped whenever it is read.
+A row is mapped once. Only a plug-in's rows are stored as they are, and mapped whenever they are read, since its
+examples may have values that JSON would change, such as a set.
 """
 
 from __future__ import annotations
@@ -141,15 +141,6 @@ def _has_images(example: Example) -> bool:
     return bool(example.images or list_images(example.rejected or ()))
 
 
-def _can_store(example: Example, row: DataRow) -> bool:
-    """Whether JSON keeps the values that a mapping is free to choose. An example with images is stored in any case, so
-    that loading it opens no image."""
-    if example.columns is row.value and example.accepted is None:
-        return True
-    chosen = [example.accepted, None if example.columns is row.value else example.columns]
-    return _has_images(example) or json.loads(_dump_json(chosen)) == chosen
-
-
 def _encode_line(value: object) -> bytes:
     return _dump_json(value).encode("utf-8", "surrogatepass") + b"\n"
 
@@ -252,6 +243,7 @@ class ExampleStoreWriter:
         self._questions = dict[str, dict[str, Any]]()
         """By digest."""
         self._locations = RowLocationsBuilder()
+        self._has_plugin_mapping = False
         self._starts = array("q", [0])
         self._digests = bytearray()
         self._file = open(folder / ROWS_FILE, "wb")  # noqa: SIM115
@@ -273,9 +265,11 @@ class ExampleStoreWriter:
         """Starts a source whose rows `mapping` converts. Without `require_completion`, rows may be prompts only."""
         source = {"mapping": mapping.model_dump(mode="json"), "assistant_only_loss": assistant_only_loss}
         self.sources.append({"first": len(self), **source, "answered": require_completion})
+        self._has_plugin_mapping = not type(mapping).__module__.startswith("lmray.")
 
     def add(self, row: DataRow, example: Example) -> None:
-        line = _encode_line(_dump_example(example) if _can_store(example, row) else row.value)
+        keeps_row = self._has_plugin_mapping and not _has_images(example)  # reading an example must open no image
+        line = _encode_line(row.value if keeps_row else _dump_example(example))
         # The limit is that of the row, whose text the line has twice.
         if len(line) > MAX_ROW_BYTES and len(_encode_line(drop_embedded(row.value))) > MAX_ROW_BYTES:
             raise make_size_error(row.where)

@@ -253,6 +253,7 @@ def map_shard(options: RowOptions, start: SourceState, pieces: Iterable[Piece]) 
     state = start.fork()
     bad_rows = BadRowCollector("skip")
     with tempfile.TemporaryDirectory() as folder, ExampleStoreWriter(Path(folder)) as writer:
+        writer.begin_source(state.stats.detected.mapping)
         mapper = RowMapper(options, writer, bad_rows)
         for row in parse_pieces(pieces, bad_rows.add):
             mapper.add(row, state)

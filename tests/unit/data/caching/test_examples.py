@@ -280,9 +280,15 @@ def test_store_keeps_every_field_of_an_example_also_from_a_shard(tmp_path, value
     assert ExampleStore(tmp_path, metadata)[0] == example
 
 
-@pytest.mark.parametrize("values", [{"columns": {"gold": {1, 2}}}, {"accepted": {1: ("a", "b")}}])
-def test_values_that_json_would_change_stay_as_the_mapping_made_them(tiny_data, monkeypatch, values):
-    to_example = Columns.to_example
-    monkeypatch.setattr(Columns, "to_example", lambda self, row: replace(to_example(self, row), **values))
-    example = read_examples(spec(tiny_data)).train[0]
-    assert {name: getattr(example, name) for name in values} == values
+def test_example_of_a_plugin_keeps_values_that_json_would_change(tmp_path, monkeypatch):
+    class WithSet(Columns):
+        def to_example(self, row):
+            return replace(super().to_example(row), columns={"gold": {1, 2}}, accepted={1: ("a", "b")})
+
+    monkeypatch.setattr("lmray.data.caching.examples._load_mapping", lambda values: WithSet())
+    row = DataRow("a:1", {"prompt": "q", "completion": "a"})
+    with ExampleStoreWriter(tmp_path) as writer:
+        writer.begin_source(WithSet())
+        writer.add(row, WithSet().to_example(row))
+        metadata = writer.finish()
+    assert ExampleStore(tmp_path, metadata)[0] == WithSet().to_example(row)
