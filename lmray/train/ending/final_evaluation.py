@@ -64,7 +64,6 @@ from lmray.train.guards.interrupts import StepAbortedError, layer_abort_points, 
 from lmray.train.guards.out_of_memory import EVALUATING, SAVING, StepOutOfMemoryError, catch_oom, describe_saved_model
 from lmray.train.model import free_memory, load_base_model
 from lmray.train.planning.evaluation import list_unsharded_tasks
-from lmray.train.planning.facts import LabelFacts
 from lmray.train.planning.pooling import HEAD_ROWS, sample_head_rows
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.untrained_tokens import teaches_answers
@@ -296,15 +295,15 @@ def naming_saved_model(job: TrainJob, ctx: RunContext) -> Iterator[None]:
         raise
 
 
-def get_held_out(prepared: PreparedTraining, labels: Sequence[LabelFacts] = ()) -> EvalData:
-    """`labels` are those of the run's plan, whose warnings an evaluation then does not repeat."""
-    return EvalData(
-        prepared.scored_examples,
-        prepared.reference_sequences,
-        prepared.examples.train,
-        prepared.pooler,
-        unscored_labels=[facts["label"] for facts in labels if not facts["scored"]],
-    )
+def get_held_out(prepared: PreparedTraining) -> EvalData:
+    return EvalData(prepared.scored_examples, prepared.reference_sequences, prepared.examples.train, prepared.pooler)
+
+
+def get_scored_data(run: TrainedRun) -> EvalData:
+    """For an evaluation, which then does not repeat the plan's warnings. Nobody reads those of a trial or a site."""
+    labels = run.plan.data.labels if run.ctx.has_report else ()
+    unscored = [facts["label"] for facts in labels if not facts["scored"]]
+    return replace(get_held_out(run.prepared), unscored_labels=unscored)
 
 
 def make_decision_target(run: TrainedRun, label: str, logprobs_fn: LogprobsFn | None = None) -> DecisionTarget:
@@ -374,7 +373,7 @@ def _prepare_head_decisions(
     """How the embedder `model` decides. A new head gets a temperature, so that the log losses of both models compare.
     A base model that has a head is scored as it is served: with its own prompt, head and temperature."""
     prepared = run.prepared
-    held_out = get_held_out(prepared, run.plan.data.labels)
+    held_out = get_scored_data(run)
     if label == "base" and (stored := read_base_decision(run)):
         folder = prepared.model.folder
         pooler = Pooler(folder, TextEncoder(read_pooling_spec(folder, "embed"), prepared.tokenizer))
@@ -474,7 +473,7 @@ def _evaluate(run: TrainedRun, trained: TrainedModel, label: str, model: Any, ta
     if job.fits_head:
         held_out, decisions = _prepare_head_decisions(run, trained, label, model)
     else:
-        held_out = get_held_out(run.prepared, run.plan.data.labels)
+        held_out = get_scored_data(run)
         decisions = make_decision_target(run, label)
 
     with layer_abort_points(find_decoder_layers(model), throttle(lambda: check_stop(ctx))):

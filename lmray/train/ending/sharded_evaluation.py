@@ -22,7 +22,7 @@ from lmray.job.ending import needs_forward_only
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.train.ending.final_evaluation import (
     EvaluationStoppedError,
-    get_held_out,
+    get_scored_data,
     make_decision_target,
     open_result_cache,
 )
@@ -70,7 +70,7 @@ def _evaluate(
     evaluate_model(
         parallel.model,
         run.prepared.tokenizer,
-        get_held_out(run.prepared, run.plan.data.labels),
+        get_scored_data(run),
         job.evaluate.model_copy(update={"tasks": tasks}),
         adapter=adapter,
         loss_batch_size=run.micro_batch,

@@ -9,6 +9,7 @@ from lmray.data.splitting.split import select_validation
 from lmray.evaluate import evaluator
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.row_choice import choose_scored_rows
+from lmray.programs import open_local_context, run_program
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
@@ -72,6 +73,12 @@ def test_scores_name_the_labels_that_they_never_met(job, tmp_path, monkeypatch):
     run_in_process(make_job(command).changed({"evaluate.tasks": tasks}))
     (warning,) = warnings
     assert "`odd`" in warning and "`fraud`" not in warning
+
+    # Nobody reads the plan of a trial.
+    trial = job.changed({"name": "trial"})
+    with open_local_context(trial, has_report=False) as context:
+        run_program(trial, context)
+    assert warnings == [warning, warning]
 
 
 @pytest.mark.slow
