@@ -71,10 +71,19 @@ def add_warnings(job: Job, result: Result, logged: Sequence[str]) -> Result:
 
 
 def _store_warnings(job: Job, result: Result) -> None:
-    store = open_store(job.storage)
+    """Tries once, since the user is waiting for the summary. The run is free by now, so another job may have it."""
+    store = open_store(job.storage, retry=None)
     key = f"runs/{job.name}/{RunFolder.RESULT}"
-    with open_run_storage(job).write_lock():
-        stored = parse_file(key, store.get(key) or b"")
-        if stored.get("seconds") == result.to_json()["seconds"]:  # else another job has ended here meanwhile
-            stored.setdefault("details", {})["warnings"] = Details.from_json(result.details).warnings
+    content = store.get(key)
+    stored = parse_file(key, content or b"")
+    if stored.get("seconds") != result.to_json()["seconds"]:
+        return
+
+    stored.setdefault("details", {})["warnings"] = Details.from_json(result.details).warnings
+    storage = open_run_storage(job)
+    if not storage.is_shared:
+        store.compare_and_swap(key, content, to_json(stored).encode())
+        return
+    with storage.write_lock():
+        if store.get(key) == content:
             store.put(key, to_json(stored).encode())
