@@ -102,20 +102,33 @@ class BaselineOutcome(TypedDict):
     """The baseline's score."""
     verdict: str
     """That of the version against the baseline."""
+    delta: Mapping[str, float] | None
+    """The version's score less the baseline's, on the rows that it was not trained on."""
 
 
 def list_outcomes(baselines: Baselines, target: str) -> list[BaselineOutcome]:
     outcomes = []
     for name, scores in baselines["scores"].items():
         metric = scores["metric"]
-        value = scores["metrics"][metric]
-        outcomes.append(BaselineOutcome(name=name, metric=metric, value=value, verdict=scores["verdicts"][target]))
+        outcome = BaselineOutcome(
+            name=name,
+            metric=metric,
+            value=scores["metrics"][metric],
+            verdict=scores["verdicts"][target],
+            delta=scores["deltas"][target].get(metric),
+        )
+        outcomes.append(outcome)
     return outcomes
 
 
 def describe_outcome(outcome: BaselineOutcome) -> str:
     relation = {BETTER: "better", WORSE: "worse"}.get(outcome["verdict"], "neither clearly better nor worse")
-    return f"{relation} than the {outcome['name']}, whose {label_metric(outcome['metric'])} is {outcome['value']:.4g}"
+    text = f"{relation} than the {outcome['name']}"
+    delta = outcome["delta"]
+    if delta is None:
+        return text
+    scores = f"{outcome['value'] + delta['delta']:.4g} against {outcome['value']:.4g}"
+    return f"{text}: {label_metric(outcome['metric'])} {scores}, on {delta['num_examples']:,} unseen rows"
 
 
 def judge_difference(metric: str, delta: Mapping[str, float] | None) -> str:
