@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 
@@ -23,7 +24,10 @@ def store_place() -> str:
 
 def store_root() -> Path:
     """The default store, as a folder."""
-    return Path(os.environ.get("LMRAY_STORE") or Path.home() / ".lmray" / "store").expanduser().absolute()
+    store = os.environ.get("LMRAY_STORE")
+    if store:
+        return Path(store).expanduser().absolute()
+    return _make_private(Path.home().absolute() / ".lmray" / "store")
 
 
 def cache_root() -> Path:
@@ -31,7 +35,16 @@ def cache_root() -> Path:
     cache = os.environ.get("LMRAY_CACHE")
     if cache:
         return Path(cache).expanduser().absolute()
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").expanduser().absolute() / "lmray"
+    caches = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    return _make_private(caches.expanduser().absolute() / "lmray")
+
+
+def _make_private(folder: Path) -> Path:
+    """Creates `folder` for its owner alone, since it will hold copies of the user's rows. This happens when its path is
+    looked up, because any writer would otherwise create it as a parent, with the umask's permissions."""
+    with suppress(OSError):  # reading needs no folder, and a writer reports the cause
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return folder
 
 
 def data_cache_root() -> Path:
