@@ -68,8 +68,7 @@ def new_job(
             trained on, and `validation`, else `test`, is validated on.
         model: The base model, as a Hub id or a folder. The default is the base model of the artifact `name`, if that
             exists; else a model that suits the GPUs. On CPUs it is an embedder for short labeled texts. For other
-            data it is a small model for trying lmray, which is also taken, with a warning, if the model for the GPUs
-            cannot be reached. An embedder gets a linear head.
+            data it is a small model for trying lmray. An embedder gets a linear head.
         name: The name of the run and its artifact. The default is the file's name or, for rows in memory, `data-`
             followed by their digest.
         mapping: The columns to train on, such as `{"prompt": "question", "completion": "answer"}`. By default they are

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lmray.cli.output import CLIENT, can_ask, clean_stdout, print_stderr
+from lmray.cli.output import CLIENT, clean_stdout, print_stderr
 from lmray.cli.remote import JOB_PATH_VARIABLE, Paths, add_address, find_path_from_stdout
 from lmray.cli.stdout_file import find_stdout_path
 from lmray.errors import ConfigError
@@ -112,7 +112,6 @@ def train(
             on_cluster=CLIENT.get() is not None,
             eval=eval or [],
             overrides=list(filter(is_override, arguments)),
-            has_terminal=can_ask(),
         )
     _print_scaffold(replace(scaffold, findings=tuple(map(to_command_line, scaffold.findings))), "job.yaml")
 

@@ -20,7 +20,7 @@ import typer
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.connect import DESCRIBE_CLUSTER
 from lmray.cli.new import DEFAULT_MODEL
-from lmray.cli.output import Overrides, can_ask, print_stderr
+from lmray.cli.output import Overrides, print_stderr
 from lmray.cli.run import run_to_completion
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.models.default_models import SMALL_MODEL, TEXT_MODELS
@@ -209,7 +209,7 @@ def _make_default_job(*, port: int | None, store: str | None, overrides: Sequenc
 
             share = SHARED_GPU_FRACTION if num_gpus == 1 else 1.0
             gpu = find_smallest_gpu([get_local_machine()], overrides, share=share)
-        choice = choose_by_hardware(TEXT_MODELS, SMALL_MODEL, gpu, has_terminal=can_ask())
+        choice = choose_by_hardware(TEXT_MODELS, SMALL_MODEL, gpu)
     for line in choice.findings:
         print_stderr(line)
     job = make_console_job([choice.source], port=port, store=store, overrides=choice.list_overrides(overrides))

@@ -60,7 +60,6 @@ def scaffold_training(
     on_cluster: bool,
     eval: Sequence[str] = (),
     overrides: Sequence[str] = (),
-    has_terminal: bool = False,
 ) -> Scaffold:
     """Generates the file of a training job, or of a pipeline that writes the training data first.
 
@@ -70,7 +69,6 @@ def scaffold_training(
         reading: The sources' `sheet`, `header_row` and `encoding`.
         on_cluster: Choose the model for the GPUs of the cluster that this process runs on.
         overrides: Changes to the training job, like `data.bad_rows=skip`.
-        has_terminal: Stop if the model that suits the GPUs cannot be reached, instead of taking the small model.
     """
     if not (data or documents or unlabeled):
         raise ConfigError(
@@ -106,18 +104,8 @@ def scaffold_training(
     name = name or derive_name([*data, *documents, *unlabeled][0])
     inputs = PipelineInputs(list(data), list(documents), list(unlabeled), options, list(eval), tuple(overrides))
     if documents or unlabeled:
-        return _scaffold_pipeline(
-            inputs, model, teacher, name, embed=embed, on_cluster=on_cluster, has_terminal=has_terminal
-        )
-    return _scaffold_job(
-        inputs,
-        model,
-        name,
-        embed=embed,
-        generate=generate,
-        on_cluster=on_cluster,
-        has_terminal=has_terminal,
-    )
+        return _scaffold_pipeline(inputs, model, teacher, name, embed=embed, on_cluster=on_cluster)
+    return _scaffold_job(inputs, model, name, embed=embed, generate=generate, on_cluster=on_cluster)
 
 
 def _check_mapping(name: str, *, embed: bool, generates: bool) -> None:
@@ -136,7 +124,6 @@ def _scaffold_pipeline(
     *,
     embed: bool,
     on_cluster: bool,
-    has_terminal: bool,
 ) -> Scaffold:
     from lmray.new.pipeline import scaffold_embed_pipeline, scaffold_pipeline
 
@@ -153,7 +140,7 @@ def _scaffold_pipeline(
 
     @cache
     def choose_generator(*, is_full: bool) -> ModelChoice:
-        return choose_by_hardware(PIPELINE_MODELS, SMALL_MODEL, find_gpu(), has_terminal=has_terminal, is_full=is_full)
+        return choose_by_hardware(PIPELINE_MODELS, SMALL_MODEL, find_gpu(), is_full=is_full)
 
     if model is not None:
         choice = ModelChoice(model)
@@ -168,8 +155,6 @@ def _scaffold_pipeline(
         with reword_errors(_name_teacher):
             generator = choose_generator(is_full=False)
         teacher = DEFAULT_TEACHER if generator.source == DEFAULT_MODEL else generator.source
-        warnings = [line for line in generator.findings if line.startswith("warning")]
-        findings += [_name_teacher(line) for line in warnings if line not in choice.findings]
         findings.append(f"teacher    {describe_model(teacher)}; `--teacher OWNER/NAME` names another")
 
     inputs = replace(inputs, overrides=_list_overrides(choice, inputs.overrides))
@@ -190,7 +175,6 @@ def _scaffold_job(
     embed: bool,
     generate: bool,
     on_cluster: bool,
-    has_terminal: bool,
 ) -> Scaffold:
     from lmray.data.guessing.guess import has_images
     from lmray.new.embed import scaffold_embed_job
@@ -216,7 +200,7 @@ def _scaffold_job(
             models = VISION_MODELS if takes_images else TEXT_MODELS
             small = SMALL_VISION_MODEL if takes_images else SMALL_MODEL
             is_full = trains_all_weights(inputs.overrides)
-            return choose_by_hardware(models, small, gpu, has_terminal=has_terminal, is_full=is_full)
+            return choose_by_hardware(models, small, gpu, is_full=is_full)
 
         choice = _choose_model(
             name, inputs.overrides, LANGUAGE_TASKS, choose_new, has_images=takes_images, may_have_head=may_have_head

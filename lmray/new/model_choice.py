@@ -107,18 +107,12 @@ def find_smallest_gpu(
 
 
 def choose_by_hardware(
-    models: Sequence[DefaultModel],
-    small: DefaultModel,
-    gpu: SmallestGpu | None,
-    *,
-    has_terminal: bool,
-    is_full: bool = False,
+    models: Sequence[DefaultModel], small: DefaultModel, gpu: SmallestGpu | None, *, is_full: bool = False
 ) -> ModelChoice:
     """Returns the largest of `models` that suits `gpu`, else `small`. `is_full` says that all weights are trained.
 
     Raises:
-        ArtifactError: The model that suits the GPU cannot be reached, and the user `has_terminal`. A script gets
-            `small` and a warning instead, since it has worked with that model before.
+        ArtifactError: The model that suits the GPU cannot be reached.
     """
     if gpu is None:
         return take_small_model(small, "the default on CPUs")
@@ -127,17 +121,7 @@ def choose_by_hardware(
     if model is None:
         return take_small_model(small, f"the default {purpose}")
 
-    try:
-        require_model(model.source, f"is the default {purpose}")
-    except ArtifactError as error:
-        if has_terminal:
-            raise
-        fallback = take_small_model(small, "the default on CPUs")
-        warning = (
-            f"warning    {error.where} {error.found}; a small model takes its place, unless `--model` names another"
-        )
-        return replace(fallback, findings=(warning, *fallback.findings))
-
+    require_model(model.source, f"is the default {purpose}")
     line = f"model      {describe_model(model.source)}, {purpose}; {NAME_A_MODEL} names another"
     return ModelChoice(model.source, model.settings, (line,))
 
@@ -213,8 +197,8 @@ def find_kept_base(
         None if there is no such artifact, and a warning if the job cannot use the artifact's base model.
 
     Raises:
-        ArtifactError: The store or the base model cannot be read. No other model may take its place then, even in a
-            script, because an endpoint could not serve the new version beside the old ones.
+        ArtifactError: The store or the base model cannot be read. No other model may take its place then, because an
+            endpoint could not serve the new version beside the old ones.
     """
     from lmray.data.images.reader import has_image_processor
     from lmray.models.saved import SavedModel

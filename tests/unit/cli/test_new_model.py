@@ -14,9 +14,10 @@ import yaml
 from huggingface_hub import constants
 
 import lmray
-from lmray.cli import new, remote, ui
+from lmray.cli import ui
 from lmray.common.units import human_bytes
 from lmray.config import dump_written
+from lmray.errors import ArtifactError
 from lmray.models.default_models import (
     GIB,
     SMALL_MODEL,
@@ -181,25 +182,20 @@ def test_a_named_model_needs_neither_the_default_nor_its_settings(cli, publish, 
     assert read_model(result) == {"source": str(tiny_model)} and "Qwen" not in result.err
 
 
-def test_an_unreachable_choice_stops_a_terminal_and_not_a_script(cli, publish, h100, monkeypatch, caplog):
-    assert lmray.new_job("faq.jsonl").model.source == SMALL
-    (warning,) = [record.message for record in caplog.records if LARGE in record.message and record.levelno == 30]
-    assert "cannot be reached" in warning and "`model`" in warning
+def test_an_unreachable_choice_is_an_error_and_not_another_model(cli, publish, h100):
+    with pytest.raises(ArtifactError, match="cannot be reached") as raised:
+        lmray.new_job("faq.jsonl")
+    assert LARGE in raised.value.where
 
-    monkeypatch.setattr(new, "can_ask", lambda: True)
     result = cli("new", "train", "faq.jsonl")
     assert (result.code, result.out) == (2, "") and LARGE in result.err and "--model" in result.err
 
 
-def test_on_a_cluster_the_laptops_terminal_and_the_clusters_store_count(cli, publish, h100, cluster, monkeypatch):  # noqa: F811
+def test_on_a_cluster_its_gpus_and_its_store_count(cli, publish, h100, cluster):  # noqa: F811
     write_jsonl(Path("faq.jsonl"), ROWS)
     register("/gone", digest="0")  # in the laptop's store
-    script = cli("new", "train", "faq.jsonl", "--address", URL)
-    assert read_model(script) == {"source": SMALL} and f"warning    model `{LARGE}`" in script.err
-
-    monkeypatch.setattr(remote, "can_ask", lambda: True)
     result = cli("new", "train", "faq.jsonl", "--address", URL)
-    assert (result.code, result.out) == (2, "") and "--model" in result.err
+    assert (result.code, result.out) == (2, "") and LARGE in result.err and "--model" in result.err
 
 
 def test_an_accelerator_type_selects_among_mixed_gpus(cli, publish, cluster, monkeypatch):  # noqa: F811
@@ -281,16 +277,16 @@ def test_a_pipeline_gets_a_teacher_that_does_not_think_and_keeps_its_student(cli
         result = cli("new", "train", "--documents", "doc.md", "--name", "faq")
         Path("job.yaml").write_text(result.out)
         steps = lmray.load("job.yaml").steps
-        return [steps[name].job.model.source for name in ("questions", "train")], result.err
+        return [steps[name].job.model.source for name in ("questions", "train")]
 
     publish(SMALL_TEACHER.source)
-    models, messages = list_models()
-    assert models == [SMALL_TEACHER.source, SMALL] and messages.count("cannot be reached") == 1
+    refused = cli("new", "train", "--documents", "doc.md", "--name", "faq")
+    assert (refused.code, refused.out) == (2, "") and MEDIUM in refused.err
 
     publish(MEDIUM)
-    assert list_models()[0] == [MEDIUM, MEDIUM]
+    assert list_models() == [MEDIUM, MEDIUM]
     register(SMALL)
-    assert list_models()[0] == [MEDIUM, SMALL]
+    assert list_models() == [MEDIUM, SMALL]
 
 
 @pytest.fixture
@@ -310,8 +306,9 @@ def start_console(cli, monkeypatch):
     return start
 
 
-def test_the_console_leaves_half_of_its_only_gpu_to_training(start_console, publish, h100, monkeypatch):
-    assert start_console("engine.name=native").model.source == SMALL
+def test_the_console_leaves_half_of_its_only_gpu_to_training(cli, start_console, publish, h100, monkeypatch):
+    refused = cli("ui", "--port", "8123", "engine.name=native")
+    assert refused.code == 2 and LARGE in refused.err
 
     publish(LARGE)
     job = start_console("engine.name=vllm")
