@@ -29,7 +29,7 @@ from lmray.new.hints import is_override, reword_errors, to_python
 from lmray.on_ray.jobs.data_upload import pack_job, pack_sources
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES
 from lmray.store.storage.snapshots import find_snapshots
-from lmray.store.storage.target import find_target, is_in_job
+from lmray.store.storage.target import find_target, is_in_job, work_locally
 
 if TYPE_CHECKING:
     import datasets
@@ -78,10 +78,9 @@ def new_job(
         sheet: The sheet of a spreadsheet. The default is the first visible sheet.
         header_row: The row with the column names. By default it is detected.
         encoding: The encoding of the files, if it is not UTF-8.
-        address: The dashboard URL of the cluster that reads the data. The default is the cluster that `lmray connect`
-            saved, else this machine. The saved cluster is skipped inside a job, if `$LMRAY_STORE` is set, or if Ray's
-            environment variables name another cluster.
-        local: Work on this machine, even if a cluster is saved.
+        address: The dashboard URL of the cluster that reads the data. The default is the cluster that Ray's environment
+            variables name, else the saved cluster. Without one, inside a job, or with `$LMRAY_STORE`, this machine.
+        local: Work on this machine, and contact no cluster.
         eval: Rows to validate on, in any form that `data` takes but a `DatasetDict`. They are read like `data`. The
             default is the rows that `data` marks, by a file's name or in a column, else a fraction of `data`.
         overrides: Changes to the job, like `["data.bad_rows=skip"]`. Unlike `job.changed`, they already apply when the
@@ -174,10 +173,9 @@ def check(
         job: A job, a dict, or the path of a job file.
         examples: How many training examples the plan shows, with their loss masks.
         full: Prepare all of large training data, as a run does, instead of a sample.
-        address: The dashboard URL of the cluster that checks the job. The default is the cluster that `lmray connect`
-            saved, else this machine. The saved cluster is skipped inside a job, if `$LMRAY_STORE` is set, or if Ray's
-            environment variables name another cluster.
-        local: Work on this machine, even if a cluster is saved.
+        address: The dashboard URL of the cluster that checks the job. The default is the cluster that Ray's environment
+            variables name, else the saved cluster. Without one, inside a job, or with `$LMRAY_STORE`, this machine.
+        local: Work on this machine, and contact no cluster.
 
     Raises:
         LmrayError: The error that would stop the job.
@@ -198,7 +196,7 @@ def check(
     from lmray.api.runner.checks import check_job
     from lmray.on_ray.connection.environment import joins_existing_cluster
 
-    with suspend_event_loop(), reword_errors(partial(name_rows, tables=tables)):
+    with work_locally(local), suspend_event_loop(), reword_errors(partial(name_rows, tables=tables)):
         report = check_job(job, cluster=joins_existing_cluster(), examples=examples, full=full)
     return Plan(tuple(report.lines), json.loads(json.dumps(report.value, default=str)))
 

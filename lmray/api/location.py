@@ -97,14 +97,14 @@ class Location:
         try:
             reply = call_command(words, self.address, show=lambda line: None)
         except ArtifactError:
-            return f"{found}, and the saved cluster shows no version of `{name}`; {hint}"
+            return f"{found}, and the cluster shows no version of `{name}`; {hint}"
         except RemoteError as error:
-            return f"{found}, which cannot be compared with the saved cluster's: {error.found}; {hint}"
+            return f"{found}, which cannot be compared with the cluster's: {error.found}; {hint}"
 
         shown = json.loads(reply["stdout"])
         if shown["id"] == local.id or registered <= shown["registered"]:
             return None
-        return f"{found}, which is newer than the saved cluster's {name}@{shown['id'][:12]}; {hint}"
+        return f"{found}, which is newer than the cluster's {name}@{shown['id'][:12]}; {hint}"
 
 
 def log_line(line: str) -> None:

@@ -61,7 +61,7 @@ def open_model(
             `Path`, or a string with a slash).
         address: The dashboard URL of the cluster that opens the store.
         store: The folder or URL of the store.
-        local: Work on this machine, even if `lmray connect` has saved a cluster.
+        local: Work on this machine, and contact no cluster.
         device: The torch device on which the model runs. The default is a GPU if there is one.
         trust_remote_code: Let the model's own Python code run.
 
@@ -100,7 +100,7 @@ def open_model(
         is_newest=ref.at is None,
         device=device,
         trust_remote_code=trust_remote_code,
-        is_on_saved_cluster=address is None and location.address is not None,
+        is_cluster_implied=address is None and location.address is not None,
     )
 
 
@@ -121,10 +121,10 @@ class Model:
         is_newest: bool = False,
         device: str | None = None,
         trust_remote_code: bool = False,
-        is_on_saved_cluster: bool = False,
+        is_cluster_implied: bool = False,
     ):
         self.location = location
-        self._is_on_saved_cluster = is_on_saved_cluster
+        self._is_cluster_implied = is_cluster_implied
         self._source = source
         self._is_newest = is_newest
         self._device = device
@@ -243,7 +243,7 @@ class Model:
             raise ArtifactError(f"promotion to {stage}", f"the {describe_newest(version)}", hint=hint)
 
         ref = f"{version.name}@{version.id}"
-        if self._is_newest and self._is_on_saved_cluster and (newer := self.location.describe_newer_local_version(ref)):
+        if self._is_newest and self._is_cluster_implied and (newer := self.location.describe_newer_local_version(ref)):
             logger.warning(newer)
 
         if self.location.address is not None:

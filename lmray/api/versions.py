@@ -21,6 +21,7 @@ from lmray.new.hints import reword_errors
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.overview import check_name, find_endpoints, find_main_scores
 from lmray.store.storage.store import open_store
+from lmray.store.storage.target import work_locally
 
 if TYPE_CHECKING:
     from lmray.api.data import Rows
@@ -215,7 +216,7 @@ def compare(
             trust_remote_code=trust_remote_code,
             store=location.store if store else None,
         )
-        with reword_errors(partial(_reword, tables=tables)):
+        with work_locally(local), reword_errors(partial(_reword, tables=tables)):
             return run(make_job(command))
 
     values = {

@@ -177,10 +177,10 @@ def _note_variables(cluster: SavedCluster) -> None:
     """Says which variables of this shell take precedence over what is saved."""
     from lmray.on_ray.runtime_env import FILE_VARIABLE
 
-    if not find_target("cluster").is_saved:
+    if not find_target("cluster").is_implied:
         names = " ".join(name for name in ADDRESS_VARIABLES if os.environ.get(name))
         print_stderr(f"warning: this shell names another cluster, and ignores the saved one until `unset {names}`")
-    elif not find_target("store").is_saved:
+    elif not find_target("store").is_implied:
         print_stderr(f"warning: this shell uses its own store, not the cluster's, until `unset {STORE_VARIABLE}`")
 
     for name, saved in (("RAY_AUTH_TOKEN_PATH", cluster.token_file), (FILE_VARIABLE, cluster.runtime_env)):

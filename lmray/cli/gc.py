@@ -68,8 +68,8 @@ def gc(
 
 @contextmanager
 def _plan(location: str | None, before: float) -> Iterator[GarbageCollection]:
-    """With the cluster that RAY_ADDRESS names, as it does in a submission. An address of a dashboard may be that of a
-    cluster with another store, so it does not count."""
+    """With the cluster that RAY_ADDRESS names, as it does in a submission, or on a node that names its store. An
+    address of a dashboard may be that of a cluster with another store, so it does not count."""
     from lmray.api.runner.gc import GarbageCollection
     from lmray.store.storage.store import open_store
 

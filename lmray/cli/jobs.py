@@ -5,7 +5,6 @@ A machine that has only the cluster's address cannot read the store. A command t
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -22,11 +21,11 @@ from lmray.cli.submit import find_cluster_access, print_logs, print_submitted
 from lmray.cli.targets import print_store
 from lmray.common.units import human_seconds
 from lmray.errors import CapacityError, ConfigError, RemoteError
-from lmray.store.storage.target import STORE_VARIABLE, get_named_cluster
+from lmray.store.storage.target import make_local_error, works_locally
 
 if TYPE_CHECKING:
     from lmray.launcher.state import JobRecord
-    from lmray.on_ray.jobs.submission import Run
+    from lmray.on_ray.jobs.submission import JobDetails, Run
     from lmray.store.storage.store import Store
 
 COLUMNS = ("id", "state", "kind", "name", "started", "seconds", "loss", "left", "owner", "lmray", "doing")
@@ -54,8 +53,7 @@ def list_(
     """List the jobs of the store and of the cluster, oldest first, with their progress or the reason they wait.
 
     With --address alone, the store is that cluster's for as long as it responds."""
-    from lmray.launcher.listing import is_control_job, merge_jobs, read_stored_jobs
-    from lmray.on_ray.jobs.submission import fetch_records, list_jobs
+    from lmray.launcher.listing import merge_jobs, read_stored_jobs
 
     infos = []
     published = {}
@@ -63,10 +61,8 @@ def list_(
     try:
         if _needs_cluster_store(address, store):
             run_on_cluster(_make_arguments("list", {"--all": everything, "--json": as_json}), address)
-        infos = list_jobs(address)
-        active = [info for info in infos if not info.status.is_terminal() and not is_control_job(info)]
-        finished = [info for info in infos if info.status.is_terminal() and not is_control_job(info)]
-        published = fetch_records(active + finished[-MAX_FINISHED:], address)
+        if not works_locally():
+            infos, published = _fetch_jobs(address)
     except RemoteError as error:
         failure = error
 
@@ -85,6 +81,17 @@ def list_(
         print_store(store)
     columns = GPU_COLUMNS if any(row["gpus"] is not None for row in rows) else COLUMNS
     emit({"jobs": rows}, format_table(columns, [_format_row(row, columns) for row in rows]), as_json=as_json)
+
+
+def _fetch_jobs(address: str | None) -> tuple[list[JobDetails], dict[str, JobRecord]]:
+    """The cluster's submissions, and by their ids the records of the active and the latest jobs."""
+    from lmray.launcher.listing import is_control_job
+    from lmray.on_ray.jobs.submission import fetch_records, list_jobs
+
+    infos = list_jobs(address)
+    active = [info for info in infos if not info.status.is_terminal() and not is_control_job(info)]
+    finished = [info for info in infos if info.status.is_terminal() and not is_control_job(info)]
+    return infos, fetch_records(active + finished[-MAX_FINISHED:], address)
 
 
 @app.command()
@@ -226,6 +233,8 @@ def resume(
     if (id is None) != lost or (lost and (stopped or alongside)):
         allowed = "`lmray jobs resume ID [--stopped] [--alongside]` or `lmray jobs resume --lost`"
         raise ConfigError("jobs resume", "needs either one job or --lost", allowed=allowed)
+    if works_locally():
+        raise make_local_error()
     if _needs_cluster_store(address, store):
         flags = {"--lost": lost, "--stopped": stopped, "--alongside": alongside, "--json": as_json}
         run_on_cluster(_make_arguments("resume", flags, id), address)
@@ -259,12 +268,8 @@ def _resume_lost(store: Store, address: str | None, *, as_json: bool) -> None:
 
 
 def _needs_cluster_store(address: str | None, store: str | None) -> bool:
-    """Whether the user names a cluster and no store. By the environment, that is a dashboard and no LMRAY_STORE."""
-    if store is not None or CLIENT.get() is not None:
-        return False
-    if address is not None:
-        return True
-    return "://" in (get_named_cluster(os.environ) or "") and not os.environ.get(STORE_VARIABLE)
+    """Whether the user names a cluster and no store."""
+    return address is not None and store is None and CLIENT.get() is None
 
 
 def _make_arguments(command: str, flags: dict[str, bool], id: str | None = None) -> list[str]:
@@ -281,6 +286,13 @@ def _find_job(
     """The cluster's submission that `id` means, or else the store's record. If that takes the cluster's store, runs
     `arguments` there and exits. While that cluster is down, this machine's store stands in for its own, with a note;
     `must_be_sure` raises RemoteError instead."""
+    if works_locally():
+        record = _find_stored(store, id)
+        if record is None:
+            print_store(store)
+            raise ConfigError(f"job `{id}`", "is not in this store", hint="`lmray jobs list --local` lists its jobs")
+        return record
+
     from lmray.on_ray.jobs.submission import find
 
     try:
@@ -295,7 +307,7 @@ def _find_job(
             if not is_down:
                 print_store(store)
             raise
-        if is_down and (address is not None or _needs_cluster_store(address, store)):
+        if is_down and address is not None:
             _note_outage(error, store)
         return record
 
@@ -376,6 +388,8 @@ def _is_taken_over(record: JobRecord, address: str | None, store: str | None) ->
 
     stored, _ = read_stored_jobs(_open_store(store), limit=None)
     if find_successor(record, stored) is not None:
+        return True
+    if works_locally():  # only a cluster could say that the submission is gone
         return True
     with suppress(RemoteError):
         for info in list_jobs(address):

@@ -45,7 +45,7 @@ StoreAddress = Annotated[
         "--address",
         metavar="URL",
         help="Run this on the cluster with the dashboard at http://HOST:8265, on its store. "
-        "Default: the cluster of `lmray connect`, else this machine.",
+        "Default: the cluster of `lmray submit`, unless --store or LMRAY_STORE is given; else this machine.",
     ),
 ]
 RuntimeEnvFile = Annotated[

@@ -17,7 +17,7 @@ from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, 
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.command_line import RAISES_VARIABLE, submit_as
 from lmray.result_details import Details
-from lmray.store.storage.target import Need, find_target, format_local_option, get_named_cluster
+from lmray.store.storage.target import Need, find_target, get_named_cluster
 
 if TYPE_CHECKING:
     from lmray.context import Result
@@ -81,9 +81,7 @@ def submit(
 
 def print_submitted(run: Run, address: str | None) -> None:
     option = ""
-    if address is None:
-        option = format_local_option() if get_named_cluster(os.environ) is None else ""
-    elif not _is_default_cluster(address, "jobs"):
+    if address is not None and not _is_default_cluster(address, "jobs"):
         option = f" --address {address}"
     print_stderr(f"job {run.id}: submitted")
     print_stderr(f"  to follow it: lmray jobs logs {run.id} --follow{option}")
@@ -91,7 +89,7 @@ def print_submitted(run: Run, address: str | None) -> None:
 
 
 def _is_default_cluster(address: str, need: Need, store: str | None = None) -> bool:
-    """Whether a command without `--address` goes to `address` too, because `lmray connect` has saved it."""
+    """Whether a command without `--address` goes to `address` too."""
     try:
         return find_target(need, store=store).address == address
     except ConfigError:  # the saved cluster's file is damaged
@@ -103,9 +101,9 @@ def find_cluster_access(address: str | None, storage: str | None) -> StoreAccess
     from lmray.launcher.summary import StoreAccess
 
     options = ["--store", storage] if storage else []
-    address = address or get_named_cluster(os.environ)  # a command on a store does not read Ray's variables
+    address = address or get_named_cluster(os.environ)
     if address is None:  # this machine's Ray
-        return StoreAccess(options or format_local_option().split())
+        return StoreAccess(options)
     if not _is_default_cluster(address, "store", storage):
         options += ["--address", address]
     return StoreAccess(options, is_remote=True)

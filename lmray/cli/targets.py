@@ -7,7 +7,6 @@ import functools
 import inspect
 import os
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -17,7 +16,7 @@ from lmray.cli.remote import set_parameters
 from lmray.common.redaction import redact_urls
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.store.storage.target import (
-    LOCAL_DASHBOARD,
+    ADDRESS_VARIABLES,
     Need,
     Target,
     find_target,
@@ -25,10 +24,12 @@ from lmray.store.storage.target import (
     get_named_cluster,
     is_in_job,
     needs_local_option,
-    read_saved_cluster,
+    work_locally,
 )
 
-Local = Annotated[bool, typer.Option("--local", help="Work on this machine, not on the cluster of `lmray connect`.")]
+Local = Annotated[bool, typer.Option("--local", help="Work on this machine, and contact no cluster.")]
+RefusedLocal = Annotated[bool, typer.Option("--local", hidden=True)]
+"""A command that needs a cluster takes the option only to say so, since lmray tells users to add it."""
 REMOVALS = ("artifacts remove", "runs remove", "gc")
 STORE_CHANGES = (
     "artifacts add",
@@ -44,7 +45,7 @@ STORE_CHANGES = (
 
 
 def add_target_to_group(group: typer.Typer, prefix: str = "") -> None:
-    """Gives `--local` and the saved cluster to each command of `group` and of its subgroups that has `--address`."""
+    """Gives `--local` and the default cluster to each command of `group` and its subgroups that has `--address`."""
     for entry in [*group.registered_commands, group.registered_callback]:
         if entry is None or entry.callback is None:
             continue
@@ -70,20 +71,19 @@ def _add_target(function: Callable[..., None], name: str) -> Callable[..., None]
             values["address"] = target.address
             if "store" in values:
                 values["store"] = target.store
-            if target.is_saved:
+            if target.is_implied:
                 if name in REMOVALS and not values.get("dry_run"):
                     _check_removal(name, target, yes=values["yes"])
                     values["yes"] = False
-                print_stderr(f"cluster: {target.address} (saved; `--local` works on this machine)")
+                _print_cluster(target, need)
                 if name == "artifacts promote" and "@" not in values["artifact"]:
                     _warn_of_local_version(values["artifact"], target)
-            elif local and need != "store":
-                _warn_of_tunnel()
-            elif target.address is None:
+            elif target.address is None and (need == "store" or local):
                 note_local_work(target.store)
 
         try:
-            function(**values)
+            with work_locally(local):
+                function(**values)
         except ArtifactError as error:  # what is missing here, such as a stage, may be in the cluster's store
             if values["address"] is None and _knows_cluster() and not isinstance(error, RemoteError):
                 print_store(values.get("store"))
@@ -91,9 +91,17 @@ def _add_target(function: Callable[..., None], name: str) -> Callable[..., None]
         if name in STORE_CHANGES and values["address"] is None:
             print_store(values["store"])
 
-    option = inspect.Parameter("local", inspect.Parameter.KEYWORD_ONLY, default=False, annotation=Local)
+    annotation = RefusedLocal if need == "cluster" else Local
+    option = inspect.Parameter("local", inspect.Parameter.KEYWORD_ONLY, default=False, annotation=annotation)
     set_parameters(command, [*parameters.values(), option])
     return command
+
+
+def _print_cluster(target: Target, need: Need) -> None:
+    origin = next((name for name in ADDRESS_VARIABLES if os.environ.get(name)), "saved")
+    if need != "cluster":
+        origin += "; `--local` works on this machine"
+    print_stderr(redact_urls(f"cluster: {target.address} ({origin})"))
 
 
 def _stays_here(name: str, values: Mapping[str, Any]) -> bool:
@@ -106,16 +114,16 @@ def _stays_here(name: str, values: Mapping[str, Any]) -> bool:
 
 
 def _check_removal(name: str, target: Target, *, yes: bool) -> None:
-    """Keeps a script that was written for this machine's store from deleting on the saved cluster. Raises ConfigError
+    """Keeps a script that was written for this machine's store from deleting on a cluster. Raises ConfigError
     without a terminal. With a terminal, the removal must ask its question despite `yes`."""
     if not can_ask():
-        found = "removes nothing on the saved cluster outside a terminal"
+        found = "removes nothing on a cluster outside a terminal, unless `--address` names it"
         hint = f"add `--address {target.address}` for the cluster's store, or `--local` for this machine's"
         raise ConfigError(f"lmray {name}", found, hint=hint)
 
     # A script has the terminal that it was started in, and after `exec` nothing tells its command from a typed one.
     if yes:
-        print_stderr(f"note: `--yes` holds for the saved cluster only with `--address {target.address}`")
+        print_stderr(f"note: `--yes` holds for a cluster only with `--address {target.address}`")
 
 
 def _warn_of_local_version(name: str, target: Target) -> None:
@@ -126,19 +134,11 @@ def _warn_of_local_version(name: str, target: Target) -> None:
 
 
 def note_local_work(store: str | None = None) -> None:
-    """Says what the next command needs, if it would go to the saved cluster. A hint such as `lmray runs remove NAME`
+    """Says what the next command needs, if it would go to a cluster. A hint such as `lmray runs remove NAME`
     would otherwise reach a colleague's run of the same name."""
     if needs_local_option():
         option = "`--local`" if store is None else "`--store` with the same store"
-        print_stderr(f"note: this does not use the saved cluster, so the commands that follow it need {option}")
-
-
-def _warn_of_tunnel() -> None:
-    """A cluster behind `kubectl port-forward` or `ssh -L` has the address of this machine's own Ray."""
-    with suppress(ConfigError):  # `--local` does not depend on the file
-        saved = read_saved_cluster()
-        if saved is not None and saved.address.replace("localhost", "127.0.0.1") == LOCAL_DASHBOARD:
-            print_stderr(f"warning: `--local` uses the Ray at {LOCAL_DASHBOARD}, which is also the saved cluster")
+        print_stderr(f"note: this does not use the cluster's store, so the commands that follow it need {option}")
 
 
 def print_store(location: str | None) -> None:
@@ -157,4 +157,5 @@ def _knows_cluster() -> bool:
     """Whether the user may have expected a cluster's store."""
     if is_in_job(os.environ):
         return False
-    return "://" in (get_named_cluster(os.environ) or "") or os.path.exists(get_cluster_file())
+    is_named = get_named_cluster(os.environ) not in (None, "local")
+    return is_named or needs_local_option() or os.path.exists(get_cluster_file())

@@ -32,7 +32,6 @@ CA_VARIABLES = ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "SSL_CERT_FILE")
 JOB_VARIABLES = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RAYLET_PID")
 """Ray sets the first for a submission's entrypoint, and the second for every worker."""
 LOCAL_DASHBOARD = "http://127.0.0.1:8265"
-DEFAULT_STORE = "~/.lmray/store"
 HEADER_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 
 
@@ -88,11 +87,12 @@ class Target:
     """Without one, a store is opened on this machine, and a cluster is the one that Ray's variables name."""
     store: str | None = None
     """Without one, the default store of the machine that runs the command."""
-    is_saved: bool = False
-    """Whether the user has not typed the address, because it is the saved cluster's."""
+    is_implied: bool = False
+    """Whether the user has not typed the address, because it is saved or one of Ray's variables has it."""
 
 
 _CANDIDATE = ContextVar[SavedCluster | None]("lmray_candidate_cluster", default=None)
+_HIDDEN_VARIABLES = ContextVar[Mapping[str, str] | None]("lmray_hidden_variables", default=None)
 
 
 def choose_target(
@@ -105,25 +105,32 @@ def choose_target(
     saved: SavedCluster | None,
 ) -> Target:
     """Options come first, then the environment's `variables`, then the `saved` cluster. Raises ConfigError if the
-    options contradict each other."""
+    options contradict each other, or the `need`."""
     if address is not None:
         if local:
             raise ConfigError("--local", "contradicts --address", hint="leave one of them out")
         return Target(address, store)
 
+    if local and need == "cluster":
+        raise make_local_error()
     named_cluster = get_named_cluster(variables)
-    named_store = store or variables.get(STORE_VARIABLE) or None
-    if local and need != "store" and named_cluster is not None:
-        return Target(LOCAL_DASHBOARD, named_store or DEFAULT_STORE)
-    if local or saved is None or is_in_job(variables):
-        return Target(None, store)
-    if named_cluster is not None and not saved.has_address(named_cluster):
+    if local or named_cluster == "local" or is_in_job(variables):
         return Target(None, store)
 
+    named_store = store or variables.get(STORE_VARIABLE) or None
     if need == "store" and named_store is not None:
         return Target(None, store)
-    # Naming a store does not name a cluster: `jobs` then reads that store here, beside the saved cluster.
-    return Target(saved.address, named_store if need == "jobs" else store, is_saved=True)
+    # Naming a store does not name a cluster: `jobs` then reads that store here, beside the cluster.
+    if saved is not None and (named_cluster is None or saved.has_address(named_cluster)):
+        return Target(saved.address, named_store if need == "jobs" else store, is_implied=True)
+    if named_cluster is None or need == "cluster" or named_store is not None:
+        return Target(None, store)  # the Jobs client reads Ray's variables itself
+    return Target(named_cluster, is_implied=True)
+
+
+def make_local_error() -> ConfigError:
+    hint = f"leave it out; for a Ray on this machine, give `--address {LOCAL_DASHBOARD}`"
+    return ConfigError("--local", "contacts no cluster, and this command needs one", hint=hint)
 
 
 def find_target(need: Need, *, address: str | None = None, store: str | None = None, local: bool = False) -> Target:
@@ -132,10 +139,35 @@ def find_target(need: Need, *, address: str | None = None, store: str | None = N
     return choose_target(need, address=address, store=store, local=local, variables=os.environ, saved=saved)
 
 
+@contextmanager
+def work_locally(local: bool = True) -> Iterator[None]:
+    """If `local`, Ray's variables name no cluster within the block, so that no job or plan turns to one."""
+    if not local:
+        yield
+        return
+
+    hidden = {}
+    for name in ADDRESS_VARIABLES:
+        if os.environ.get(name, "local") != "local" and not is_in_job(os.environ):
+            hidden[name] = os.environ.pop(name)
+    token = _HIDDEN_VARIABLES.set(hidden)
+    try:
+        yield
+    finally:
+        _HIDDEN_VARIABLES.reset(token)
+        os.environ.update(hidden)
+
+
+def works_locally() -> bool:
+    """Whether the running command has `--local`."""
+    return _HIDDEN_VARIABLES.get() is not None
+
+
 def needs_local_option() -> bool:
     """Whether a command that is typed in this shell reaches this machine's store only with `--local`."""
+    variables = {**os.environ, **(_HIDDEN_VARIABLES.get() or {})}
     try:
-        return find_target("store").is_saved
+        return choose_target("store", variables=variables, saved=read_saved_cluster()).is_implied
     except ConfigError:  # only `--local` gets past a damaged file
         return True
 

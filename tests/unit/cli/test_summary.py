@@ -331,7 +331,6 @@ def test_logged_warnings_reach_the_result_and_the_jobs_record_once(monkeypatch):
         (ADDRESS, None, []),
         ("http://other:8265", None, ["--address", "http://other:8265"]),
         (ADDRESS, "/shared", ["--store", "/shared", "--address", ADDRESS]),
-        (None, None, ["--local"]),
     ],
 )
 def test_hints_name_the_cluster_unless_it_is_the_saved_one(saved_cluster, capsys, address, storage, options):

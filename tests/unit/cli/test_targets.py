@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 
 import pytest
 
 from lmray.cli import targets
+from lmray.launcher.job_files import save_log
+from lmray.serve.key_store import list_key_stores
 from lmray.store.storage.store import open_store
-from lmray.store.storage.target import LOCAL_DASHBOARD, SavedCluster, forget_cluster, save_cluster
+from lmray.store.storage.target import ADDRESS_VARIABLES, LOCAL_DASHBOARD, SavedCluster, forget_cluster, save_cluster
 from tests.architecture.cli_page import walk_commands
+from tests.support.job_records import save
 from tests.unit.cli.test_remote import URL, cluster  # noqa: F401  a fixture
 
 
@@ -100,7 +104,48 @@ def test_local_work_names_the_option_that_its_hints_need(cli, saved, words):
     assert "--local" not in cli(*words.split()).err
 
 
-def test_local_warns_if_this_machines_port_leads_to_the_saved_cluster(cli, saved):
-    assert LOCAL_DASHBOARD not in cli("submit", "missing.yaml", "--local").err
-    save_cluster(SavedCluster("http://localhost:8265"))
-    assert LOCAL_DASHBOARD in cli("submit", "missing.yaml", "--local").err
+@pytest.fixture(params=ADDRESS_VARIABLES)
+def named(saved, monkeypatch, request):
+    forget_cluster()
+    monkeypatch.setenv(request.param, URL)
+    return saved
+
+
+def test_what_names_the_cluster_for_submit_names_it_for_the_stores_commands(cli, named, monkeypatch):
+    created = cli("keys", "create", "app", "--endpoint", "faq")
+    assert created.code == 0
+    assert URL in created.err
+    assert [one.endpoint for one in list_key_stores(named.store)] == ["faq"]
+    assert list(list_key_stores(open_store())) == []
+
+    refused = cli("runs", "remove", "theirs", "--yes")
+    assert refused.code == 2
+    assert f"--address {URL}" in refused.err
+
+    assert "theirs" not in cli("runs", "list", "--store", "mine").out
+    monkeypatch.setenv("LMRAY_STORE", "mine")
+    assert "theirs" not in cli("runs", "list").out
+    assert len(named.calls) == 1
+
+
+def test_local_contacts_no_cluster(cli, named, monkeypatch):
+    def refuse(*arguments, **options):
+        pytest.fail("a cluster was contacted")
+
+    monkeypatch.setattr(socket.socket, "connect", refuse)
+    variables = dict(os.environ)
+    assert cli("jobs", "list", "--local").code == 0
+    save_log(open_store(), save(open_store(), "done", 0), "a log")
+    for words in ("jobs list", "jobs status done", "jobs logs done", "jobs stop done"):
+        assert cli(*words.split(), "--local").code == 0, words
+    assert cli("jobs", "status", "missing", "--local").code == 2
+
+    for words in ("submit job.yaml", "endpoints list", "endpoints check faq", "jobs resume done"):
+        refused = cli(*words.split(), "--local")
+        assert refused.code == 2
+        assert f"--address {LOCAL_DASHBOARD}" in refused.err
+
+    assert [os.environ.get(name) for name in ADDRESS_VARIABLES] == [variables.get(name) for name in ADDRESS_VARIABLES]
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")  # a node's address, at which `gc` would join the cluster
+    assert not json.loads(cli("gc", "--dry-run", "--json", "--local").out)["has_cluster"]
+    assert named.calls == []

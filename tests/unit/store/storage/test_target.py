@@ -12,7 +12,6 @@ from lmray.errors import ConfigError
 from lmray.store.storage.files import write_atomic
 from lmray.store.storage.target import (
     JOB_VARIABLES,
-    LOCAL_DASHBOARD,
     SavedCluster,
     Target,
     choose_target,
@@ -24,7 +23,8 @@ from lmray.store.storage.target import (
 
 URL = "http://head:8265"
 OTHER = "http://other:8265"
-SAVED = Target(URL, is_saved=True)
+SAVED = Target(URL, is_implied=True)
+NAMED = Target(OTHER, is_implied=True)
 HERE = Target()
 NEEDS = ("store", "cluster", "jobs")
 
@@ -35,23 +35,23 @@ NEEDS = ("store", "cluster", "jobs")
         ({}, {}, [SAVED] * 3),
         ({}, {"LMRAY_STORE": "", "RAY_ADDRESS": ""}, [SAVED] * 3),
         ({}, {"RAY_API_SERVER_ADDRESS": f"{URL}/"}, [SAVED] * 3),
-        ({}, {"RAY_API_SERVER_ADDRESS": OTHER, "RAY_ADDRESS": URL}, [HERE] * 3),
+        ({}, {"RAY_API_SERVER_ADDRESS": OTHER, "RAY_ADDRESS": URL}, [NAMED, HERE, NAMED]),
+        ({}, {"RAY_ADDRESS": OTHER, "LMRAY_STORE": "/s"}, [HERE] * 3),
+        ({"store": "/s"}, {"RAY_ADDRESS": OTHER}, [Target(None, "/s")] * 3),
         ({}, {"RAY_ADDRESS": "local"}, [HERE] * 3),
         ({}, {"LMRAY_STORE": "/s"}, [HERE, SAVED, Target(URL, "/s", True)]),
         ({"store": "/s"}, {}, [Target(None, "/s"), Target(URL, "/s", True), Target(URL, "/s", True)]),
         ({"address": OTHER}, {"LMRAY_STORE": "/s"}, [Target(OTHER)] * 3),
         ({"address": URL}, {}, [Target(URL)] * 3),
-        ({"local": True}, {}, [HERE] * 3),
-        ({"local": True}, {"RAY_ADDRESS": URL, "LMRAY_STORE": "/s"}, [HERE, *[Target(LOCAL_DASHBOARD, "/s")] * 2]),
-        *[({}, {name: "1"}, [HERE] * 3) for name in JOB_VARIABLES],
+        *[({}, {name: "1", "RAY_ADDRESS": OTHER}, [HERE] * 3) for name in JOB_VARIABLES],
     ],
 )
 def test_options_come_before_variables_and_those_before_the_saved_cluster(options, variables, expected):
     assert [choose_target(need, **options, variables=variables, saved=SavedCluster(URL)) for need in NEEDS] == expected
 
 
-def test_without_a_saved_cluster_no_option_changes():
-    environments = [{}, {"LMRAY_STORE": "/v"}, {"RAY_API_SERVER_ADDRESS": OTHER}]
+def test_without_a_default_cluster_no_option_changes():
+    environments = [{}, {"LMRAY_STORE": "/v"}, {"RAY_ADDRESS": "local"}]
     for need, address, store, variables in product(NEEDS, [None, URL], [None, "/s"], environments):
         target = choose_target(need, address=address, store=store, variables=variables, saved=None)
         assert target == Target(address, store)
