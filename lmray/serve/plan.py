@@ -194,6 +194,11 @@ def list_versions(plan: ServePlan) -> list[str]:
     return [ref for ref in map(get_artifact_ref, sources) if ref is not None]
 
 
+def reads_store(plan: ServePlan) -> bool:
+    """Whether the engine replicas of `plan` take a model or an adapter from the store, now or later."""
+    return bool(plan.served or plan.fine_tuning is not None or list_versions(plan))
+
+
 def get_stage_ref(plan: ServePlan) -> str | None:
     """The `NAME@STAGE` from which the model of `plan` was taken, if any."""
     ref = get_artifact_ref(plan.source)

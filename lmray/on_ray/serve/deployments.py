@@ -43,7 +43,8 @@ from lmray.scheduling.releases import VERSION_KEY
 from lmray.serve.fleet.request_queue import QUEUED_PER_SLOT, compute_max_wait_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.gpu_defaults import get_engine_name, resolve_job
-from lmray.serve.plan import ServePlan, get_artifact_ref, get_stage_ref
+from lmray.serve.plan import ServePlan, get_artifact_ref, get_stage_ref, reads_store
+from lmray.store.runs.marker import write_endpoint_marker
 
 if TYPE_CHECKING:
     from ray.serve.handle import DeploymentHandle
@@ -150,7 +151,8 @@ def _bind_gateways(
         **_lifecycle_options(job),
     )
     settings = job.http.gateways.model_copy(update={"max_replicas": max_gateways})
-    return set_deployment_version(gateway, compute_gateway_version(serving)).bind(models, settings)
+    marker = write_endpoint_marker(models[0].plan.store, job.name)  # every gateway reads the stored keys
+    return set_deployment_version(gateway, compute_gateway_version(serving)).bind(models, settings, marker)
 
 
 def _place_gateways(job: ServeJob, head: NodeSpec | None = None) -> dict[str, Any]:
@@ -267,7 +269,8 @@ def _bind_engines(
         **_lifecycle_options(job),
     )
     version = compute_engine_version(job, group.plan, group.num_cpus, num_lost=num_lost)
-    arguments = (group.plan.for_engines, job.engine, job.model.dtype, group.num_cpus, num_gpus)
+    marker = write_endpoint_marker(group.plan.store, group.plan.endpoint) if reads_store(group.plan) else None
+    arguments = (group.plan.for_engines, job.engine, job.model.dtype, group.num_cpus, num_gpus, marker)
     return set_deployment_version(engines, version).bind(*arguments)
 
 

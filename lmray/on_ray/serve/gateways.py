@@ -32,6 +32,7 @@ from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.keys import FileKeys
 from lmray.serve.plan import ServePlan, get_artifact_ref, should_hide_torch
+from lmray.store.runs.marker import EndpointMarker
 
 SCRAPE_TIMEOUT_S = 5.0
 """Timeout for the other gateways' metrics; Prometheus waits 10 s for a scrape."""
@@ -58,12 +59,15 @@ class GatewayModel:
 class Gateway(AppBuilder):
     """The ingress. Its app is built in the replica, on the node that has the tokenizers' folders."""
 
-    def __init__(self, models: Sequence[GatewayModel], settings: Gateways):
+    def __init__(self, models: Sequence[GatewayModel], settings: Gateways, marker: EndpointMarker | None = None):
         self._models = models
         self._settings = settings
+        self._marker = marker
 
     def build_app(self) -> FastAPI:
         relay_to_endpoint(self._models[0].plan.endpoint, "gateway")
+        if self._marker is not None:
+            self._marker.check("gateway")
         if self._settings.selects_nodes:
             _check_keys_files(self._models[0].plan)
         _route_request_logs()

@@ -30,6 +30,7 @@ from lmray.serve.plan import ServePlan
 from lmray.serve.replica.coalesce import coalesce_events
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import needs_torch, start_replica
+from lmray.store.runs.marker import EndpointMarker
 
 SERVER_LOG_VARIABLE = "LMRAY_SERVER_LOG"
 """Names the file for the output of a server that an engine starts."""
@@ -43,8 +44,19 @@ class EngineReplica:
 
     _follower_failure: asyncio.Task[LmrayError] | None = None
 
-    async def __init__(self, plan: ServePlan, config: EngineConfig, dtype: str, num_cpus: int, num_gpus: float):
+    async def __init__(
+        self,
+        plan: ServePlan,
+        config: EngineConfig,
+        dtype: str,
+        num_cpus: int,
+        num_gpus: float,
+        marker: EndpointMarker | None = None,
+    ):
         relay_to_endpoint(plan.endpoint, f"replica of `{plan.model_name}`")
+        if marker is not None:
+            marker.check("replica")
+
         actor = ray.get_runtime_context().get_actor_id() or ""
         log_folder = find_log_folder()
         if actor and log_folder is not None:

@@ -1,6 +1,7 @@
 """Proves that a worker has its driver's store: the driver writes a marker file, and the worker looks for it.
 
-Without that, a worker would write its results to its own node's disk, and they would be lost with that node.
+Without that, a worker would write its results to its own node's disk, and they would be lost with that node. An
+endpoint's replica would miss every promotion and every key.
 """
 
 from __future__ import annotations
@@ -9,13 +10,16 @@ import os
 import platform
 import re
 import secrets
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from lmray.errors import UnsharedStoreError
 from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.store.runs.storage import RunStorage
+from lmray.store.storage.files import write_atomic
 
 MARKER_PREFIX = ".driver-"
 _REFUSAL = re.compile(r"a worker on \S* does not see .* of the driver on .*")
@@ -55,6 +59,48 @@ class StoreMarker:
             return storage.is_shared and (storage.folder / self.file_name).is_file()
         except PermissionError:  # the path leads into the home of another user of this node
             return False
+
+
+@dataclass(frozen=True)
+class EndpointMarker:
+    """What a driver tells an endpoint's replicas about its store.
+
+    Replicas start long after their driver has gone, and beside those of later drivers. So the marker file stays, and
+    holds a time that each deployment raises. An older copy of the store has an earlier time.
+    """
+
+    store: str
+    endpoint: str
+    host: str
+    time_ns: int
+
+    def check(self, role: str) -> None:
+        """Raises UnsharedStoreError unless this process, the `role` of the endpoint, sees the driver's store."""
+        if _read_time_ns(_get_endpoint_path(self.store, self.endpoint)) < self.time_ns:
+            raise _make_error(f"a {role} on {platform.node()} does not see {self.store} of the driver on {self.host}")
+
+
+def write_endpoint_marker(store: str, endpoint: str) -> EndpointMarker | None:
+    """Returns None for a bucket, whose URL identifies it, and for a read-only store that has no marker."""
+    if "://" in store:
+        return None
+
+    path = _get_endpoint_path(store, endpoint)
+    with suppress(OSError):  # an endpoint also serves from a store that it cannot write
+        write_atomic(path, str(max(time.time_ns(), _read_time_ns(path) + 1)))
+    time_ns = _read_time_ns(path)
+    return EndpointMarker(store, endpoint, platform.node(), time_ns) if time_ns else None
+
+
+def _get_endpoint_path(store: str, endpoint: str) -> Path:
+    return Path(store, ".drivers", endpoint)
+
+
+def _read_time_ns(path: Path) -> int:
+    try:
+        return int(path.read_bytes())
+    except (OSError, ValueError):
+        return 0
 
 
 def find_unshared_error(traceback: str) -> UnsharedStoreError | None:

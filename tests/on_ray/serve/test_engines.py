@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 
 import pytest
 
+from lmray.errors import UnsharedStoreError
 from lmray.inference.engines.base import Request, SamplingParams
 from lmray.job import ServeJob
 from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
+from lmray.on_ray.serve import deployments
+from lmray.on_ray.serve.gateways import Gateway
 from lmray.on_ray.serve.replicas import EngineReplica
+from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.testing.listening import listening
 from tests.support.serving import prepare_endpoint
 from tests.unit.inference.engines.vllm_server import NAME, VllmServer
@@ -54,3 +59,27 @@ def test_replica_loads_quantized_weights(wide_model, tmp_path, quantization, lay
     found, forward = answer(tmp_path, wide_model, engine, quantization=quantization)
     assert layer in forward
     assert len(found) > 1
+
+
+def test_replicas_and_gateways_refuse_a_store_that_is_not_their_drivers(tiny_model, tmp_path, monkeypatch):
+    monkeypatch.setattr(deployments, "find_head", lambda: None)
+    monkeypatch.setattr(deployments, "has_spare_capacity", lambda needs: True)
+    fields = {"name": "endpoint", "model": {"source": str(tiny_model)}, "engine": "native", "http": {"port": 20219}}
+    fields |= {"resources": {"gpus_per_worker": 0}, "storage": str(tmp_path / "store")}
+
+    def bind(**changes):
+        """The arguments of the endpoint's gateways, and those of its replicas."""
+        job = ServeJob.model_validate(fields | changes)
+        serving = EndpointState(job, {"": prepare_endpoint(job)}, {"": 1})
+        (group,) = serving.list_groups()
+        gateways = deployments.build_gateway_application(serving, runtime_env={})
+        return gateways._bound_deployment.init_args, deployments._bind_engines(group)._bound_deployment.init_args
+
+    assert bind()[1][-1] is None, "a model from elsewhere needs no store"
+    of_gateways, of_replicas = bind(adapters=["*"])
+    shutil.rmtree(tmp_path / "store")  # as on a node that does not mount it
+
+    with pytest.raises(UnsharedStoreError, match="gateway"):
+        Gateway(*of_gateways).build_app()
+    with pytest.raises(UnsharedStoreError, match="replica"):
+        asyncio.run(EngineReplica.__new__(EngineReplica).__init__(*of_replicas))

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from lmray.errors import UnsharedStoreError
-from lmray.store.runs.marker import find_unshared_error, mark_store, write_marker
+from lmray.store.runs.marker import find_unshared_error, mark_store, write_endpoint_marker, write_marker
 from lmray.store.runs.storage import FolderRunStorage
 
 
@@ -36,3 +36,23 @@ def test_a_worker_that_lacks_the_bucket_of_the_head_is_refused(tmp_path):
         marker.check(bucket)
         with pytest.raises(UnsharedStoreError, match="s3://team"):
             marker.check(FolderRunStorage(tmp_path))
+
+
+def test_a_replica_needs_the_store_as_its_driver_left_it_or_later(tmp_path):
+    store = tmp_path / "store"
+    first = write_endpoint_marker(str(store), "faq")
+    shutil.copytree(store, tmp_path / "copy")
+    second = write_endpoint_marker(str(store), "faq")
+    assert first is not None and second is not None
+    first.check("replica")
+    second.check("replica")
+
+    # On another node, the same path leads to nothing, or to a copy.
+    shutil.rmtree(store)
+    with pytest.raises(UnsharedStoreError, match=f"gateway .* {store}"):
+        first.check("gateway")
+    (tmp_path / "copy").rename(store)
+    with pytest.raises(UnsharedStoreError, match="LMRAY_STORE"):
+        second.check("replica")
+
+    assert write_endpoint_marker("s3://bucket/store", "faq") is None
