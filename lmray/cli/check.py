@@ -14,6 +14,7 @@ import typer
 from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table, format_yaml
 from lmray.cli.retraining import make_checked_command, suggest_choices
 from lmray.cli.run import ConfigArgument
+from lmray.common.redaction import shorten_urls
 from lmray.component_types import COMPONENT_TYPES, PLUGIN_TYPES
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ def show(
         return
     with clean_stdout(True):  # a plug-in may print when it is imported
         job = load(what, *(overrides or ()))
-    tree = dump(job)
+    tree = shorten_urls(dump(job))
     emit(tree, _format_graph(job) + format_yaml(tree), as_json=as_json)
 
 

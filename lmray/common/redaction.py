@@ -2,15 +2,19 @@
 
 `redact` is for free text, such as a log. `redact_urls` is its part for records and reports, whose names and paths must
 stay as they are even if they look like a token. Neither is for users' rows and completions, nor for what is hashed.
+
+The URL of a data source may have a secret anywhere, so it is replaced by a short form with its host, a digest and its
+file name: `https://host/redacted-0123456789abcdef/rows.jsonl`. `lmray.store.storage.urls` leads back to the whole URL.
 """
 
 from __future__ import annotations
 
+import hashlib
 import html
 import json
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
@@ -55,10 +59,112 @@ SECRET_PATTERNS = (
     re.compile(r"\b()(?:hf_[A-Za-z0-9]{30,}|lmray_[0-9a-f]{32,}|sk-[\w-]{20,})"),
 )
 """Each matches a secret, behind a first group that stays."""
+SOURCE_KEYS = ("source", "corpus")
+"""The fields of a job that name data."""
+SHORT_URL = re.compile(r"[\w+.-]+://[^\s/]*/redacted-(?P<digest>[0-9a-f]{16})(?:/[^\n/?#]+)?")
+_DATA_FILE = re.compile(
+    r".+\.(?:jsonl?|ndjson|[ct]sv|parquet|arrow|xlsx|te?xt|md)(?:\.(?:gz|bz2|xz|zst))?", re.IGNORECASE
+)
+_URL_PARTS = re.compile(r"(?P<scheme>[\w+.-]+)://(?P<login>[^/?#]*@)?(?P<host>[^\s/?#]*)(?P<path>[^?#;]*)(?P<rest>.*)")
+# In a text, the row number of `URL:12` and punctuation are no part of the URL. In backticks, it may have spaces.
+_WEB_URL = re.compile(
+    r"(?<=`)https?://[^`\n]+(?=`)"
+    rf"|https?://[^{_END_OF_URL}]+?(?=(?::\d{{1,9}})?[:;,.')\]}}]{{0,4}}(?:[{_END_OF_URL}]|$))",
+    re.IGNORECASE,
+)
+
+
+def shorten_url(source: str) -> str:
+    """Returns the short form of a data source. A path, a bucket's URL without credentials, and a URL that has only a
+    host and a file name stay as they are."""
+    if "://" not in source or SHORT_URL.fullmatch(source):
+        return source
+    # A password may have slashes, so the parts are taken from what is left without it.
+    cleaned = _redact_credentials(source)
+    parts = _URL_PARTS.match(re.split(r"::(?=[\w+.-]+://)", cleaned)[-1])  # fsspec chains URLs, as in `zip://a::URL`
+    if parts is None:
+        return source
+
+    folder, _, name = parts["path"].rpartition("/")
+    if not _DATA_FILE.fullmatch(name):  # it may be the id of a shared file
+        folder = parts["path"].strip("/")
+        name = ""
+    is_web = parts["scheme"].lower() in ("http", "https")
+    if cleaned == source and not (is_web and (folder or parts["login"] or parts["rest"])):
+        return source
+
+    digest = hashlib.sha256(source.encode(errors="replace")).hexdigest()[:16]
+    return f"{parts['scheme']}://{parts['host']}/redacted-{digest}/{name}".rstrip("/")
+
+
+def shorten_urls(tree: T, found: dict[str, str] | None = None) -> T:
+    """A copy of `tree`, the values of a job, with the short form of each source and of each other URL that has
+    credentials. Texts that only contain a URL stay. `found` gains the whole URLs, by their short forms."""
+
+    def shorten(key: str, text: str) -> str:
+        if "://" not in text or key == "storage":  # the store is where the whole URLs are looked up
+            return text
+        is_url = _URL_PARTS.match(text) is not None and len(text.split()) == 1
+        if not (_is_source_key(key) or (is_url and _redact_text(text) != text)):
+            return text
+
+        short = shorten_url(text)
+        if found is not None and short != text:
+            found[short] = text
+        return short
+
+    return map_texts(tree, shorten)
+
+
+def map_texts(tree: T, change: Callable[[str, str], str], key: str = "") -> T:
+    """A copy of `tree` with `change(key, text)` for each text. A sweep's choices have the key of their dimension."""
+    if isinstance(tree, Mapping):
+        return cast(
+            T, {name: map_texts(item, change, key if name == "choice" else str(name)) for name, item in tree.items()}
+        )
+    if isinstance(tree, list):
+        return cast(T, [map_texts(item, change, key) for item in tree])
+    if isinstance(tree, tuple):
+        return cast(T, tuple(map_texts(item, change, key) for item in tree))
+    return cast(T, change(key, tree)) if isinstance(tree, str) else tree
+
+
+def _is_source_key(key: object) -> bool:
+    return str(key).rpartition(".")[2] in SOURCE_KEYS
+
+
+def _is_web_source(key: object, value: object) -> bool:
+    return _is_source_key(key) and isinstance(value, str) and _WEB_URL.search(value) is not None
+
+
+def _shorten_data_url(match: re.Match[str]) -> str:
+    """In a text, a source is known by its file name. Other URLs, such as an endpoint's, must stay readable."""
+    parts = _URL_PARTS.match(match[0])
+    is_data = parts is not None and _DATA_FILE.fullmatch(parts["path"].rpartition("/")[2])
+    return shorten_url(match[0]) if is_data else match[0]
+
+
+def _redact_credentials(text: str) -> str:
+    for pattern in URL_PATTERNS:
+        text = pattern.sub(rf"\1{REDACTED}", text)
+    return text
+
+
+def _redact_text(text: str) -> str:
+    return _redact_credentials(_WEB_URL.sub(_shorten_data_url, text))
 
 
 def redact(text: str, variables: Mapping[str, str] = os.environ) -> str:
     """`text` without the secrets among the environment's `variables`, and without what looks like a credential."""
+    return _redact_secrets(_WEB_URL.sub(_shorten_data_url, text), variables)
+
+
+def has_secret(text: str, variables: Mapping[str, str] = os.environ) -> bool:
+    """Whether `text` has one of the secrets among `variables`, or what looks like a credential."""
+    return _redact_secrets(text, variables) != text
+
+
+def _redact_secrets(text: str, variables: Mapping[str, str]) -> str:
     for secret in sorted(_list_secrets(variables), key=len, reverse=True):
         text = text.replace(secret, REDACTED)
     for pattern in SECRET_PATTERNS:
@@ -67,29 +173,33 @@ def redact(text: str, variables: Mapping[str, str] = os.environ) -> str:
 
 
 def redact_urls(value: T) -> T:
-    """A copy of `value`, a text or a tree of JSON types, without the credentials of the URLs in it."""
+    """A copy of `value`, a text or a tree of JSON types, with short forms of the sources in it, and without the
+    credentials of its other URLs."""
     if isinstance(value, Mapping):
-        return cast(T, {redact_urls(key): redact_urls(item) for key, item in value.items()})
+        redacted = {}
+        for key, item in value.items():
+            redacted[redact_urls(key)] = shorten_url(item) if _is_web_source(key, item) else redact_urls(item)
+        return cast(T, redacted)
     if isinstance(value, list):
         return cast(T, [redact_urls(item) for item in value])
     if isinstance(value, tuple):
         return cast(T, tuple(redact_urls(item) for item in value))
     if not isinstance(value, str) or ("://" not in value and "?" not in value):
         return value
-
-    text: str = value
-    for pattern in URL_PATTERNS:
-        text = pattern.sub(rf"\1{REDACTED}", text)
-    return cast(T, text)
+    return cast(T, _redact_text(value))
 
 
 def redact_settings(value: Any) -> Any:
     """A copy of `value`, a tree of JSON types, for display: without what `redact` removes from its texts, and without
     the values of settings and options whose names mark a secret."""
     if isinstance(value, Mapping):
-        return {
-            key: REDACTED if item and _is_secret_name(key) else redact_settings(item) for key, item in value.items()
-        }
+        redacted = {}
+        for key, item in value.items():
+            if _is_web_source(key, item):
+                redacted[key] = shorten_url(item)
+            else:
+                redacted[key] = REDACTED if item and _is_secret_name(key) else redact_settings(item)
+        return redacted
     if isinstance(value, list):
         items = [redact_settings(item) for item in value]
         for index, option in enumerate(value[:-1]):
@@ -120,6 +230,14 @@ def redact_job_urls(page: str, job: str) -> str:
     def replace(match: re.Match[str]) -> str:
         return match[1] + REDACTED if html.unescape(match[0]) in job else match[0]
 
+    def shorten(match: re.Match[str]) -> str:
+        short = _WEB_URL.sub(_shorten_data_url, html.unescape(match[0]))
+        return short if short in sources else match[0]
+
+    # A report has its sources whole, or without the credentials that were recognized when it was written.
+    urls = _WEB_URL.finditer(f"{job} {_redact_credentials(job)}")
+    sources = set(filter(SHORT_URL.fullmatch, map(_shorten_data_url, urls)))
+    page = _WEB_URL.sub(shorten, page)
     for pattern in URL_PATTERNS:
         page = pattern.sub(replace, page)
     return page

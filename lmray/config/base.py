@@ -21,6 +21,7 @@ from pydantic import (
 )
 from pydantic_core import CoreSchema, PydanticCustomError, PydanticKnownError, core_schema
 
+from lmray.common.redaction import shorten_urls
 from lmray.component_types import ComponentType
 from lmray.config.field_docs import read_field_docs
 from lmray.config.plugins import (
@@ -49,6 +50,10 @@ class Config(BaseModel):
         result = handler(schema)
         annotate_schema(handler.resolve_ref_schema(result), cls)
         return result
+
+    def __repr_args__(self) -> Iterator[tuple[str | None, Any]]:
+        for name, value in super().__repr_args__():
+            yield name, shorten_urls({name: value})[name]
 
     def is_name_on_server(self, field: str) -> bool:
         """Whether `field`, which may otherwise hold a path, names a model of a server and no local file."""

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from lmray.common.redaction import shorten_url
 from lmray.config import dump
 from lmray.config.writer import to_inline_yaml
 from lmray.data.bad_rows import BadRowCollector, SkippedRows, describe_counts, make_all_unusable_error
@@ -314,7 +315,7 @@ class _DatasetReader:
         if stats.without_input == stats.accepted - stats.empty:  # a model may be meant to write without a prompt
             del self.mapper.without_input[-stats.without_input :]
             stats.without_input = 0
-            self.promptless.append(source.source)
+            self.promptless.append(shorten_url(source.source))
         return stats
 
     def _map_rows(self, rows: Iterator[DataRow], opened: OpenedSource, source: DataSource) -> SourceState:
@@ -374,7 +375,9 @@ class _DatasetReader:
     def _map_sample(self, pieces: Iterator[Piece], opened: OpenedSource, source: DataSource) -> SourceState:
         sample, num_rows = draw_sample(pieces, shard_rows=self.shard_rows)
         files = sorted({row.where.rpartition(":")[0] for row in sample if isinstance(row, DataRow)})
-        self.samples.append({"source": source.source, "rows": num_rows, "sampled": len(sample), "files": files})
+        self.samples.append(
+            {"source": shorten_url(source.source), "rows": num_rows, "sampled": len(sample), "files": files}
+        )
         return self._map_rows(parse_pieces(sample, self.bad_rows.add), opened, source)
 
     def _account_for_rows(
@@ -399,7 +402,7 @@ class _DatasetReader:
             dropped["by `train_fraction`"] = omitted
         dropped["by a weight below 1"] = num_accepted - num_empty - excluded - omitted - num_used
         overlap = is_among(self.fingerprints.rows[parts["eval"]], self.trained).sum()
-        names = [item.source for item in (*self.train, *self.eval_sources)]
+        names = [shorten_url(item.source) for item in (*self.train, *self.eval_sources)]
         unused = {name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns}
         findings: dict[str, Any] = {
             "unused_columns": unused,
@@ -468,7 +471,7 @@ class _DatasetReader:
             remaining = selected[slice(*np.searchsorted(selected, bounds))]
             stats.omitted = int(np.ptp(np.searchsorted(available, bounds))) - len(remaining)
             train.append(apply_weight(remaining, source))
-            mixture.append((source.source, _count_distinct(train[-1])))
+            mixture.append((shorten_url(source.source), _count_distinct(train[-1])))
             num_held_out = stats.usable - len(remaining)
             formats.append(describe_source(stats, source, num_held_out=num_held_out, num_seen=len(train[-1])))
         if not sum(map(len, train)):
@@ -606,4 +609,4 @@ def describe_source(stats: SourceStats, source: DataSource, *, num_held_out: int
         parts.append(f"{num_held_out} held out")
     if num_seen:
         parts.append(f"{num_seen} per epoch" + (f" (weight {source.weight})" if source.weight != 1.0 else ""))
-    return f"{source.source}: {stats.format}; {', '.join(parts)}"
+    return f"{shorten_url(source.source)}: {stats.format}; {', '.join(parts)}"

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from lmray.common.redaction import shorten_url
 from lmray.config import dump
 from lmray.data.bad_rows import BadRowCollector, UnusableRowError, describe_counts, make_all_unusable_error
 from lmray.data.base import DataRow, Example, Prompt
@@ -172,12 +173,13 @@ class _PromptReader:
                 raise make_all_unusable_error(source.source, unusable)
             found = f"has no row that the mapping `{mapping.name}` accepts"
             raise DataError(where, found, hint="check whether the rows are blank")
-        self.source_rows[source.source] = self.source_rows.get(source.source, 0) + count
+        name = shorten_url(source.source)
+        self.source_rows[name] = self.source_rows.get(name, 0) + count
 
         left_out = [f"{unusable.total()} more left out ({describe_counts(unusable)})"] if unusable else []
         empty = [f"{num_empty} of them with an empty prompt"] if num_empty else []
         counts = ", ".join([f"{count} rows", *empty, *left_out, *describe_unread(unread_fields)])
-        line = f"{source.source}: {mapping.name}{images.describe()}; {counts}{self._describe_unread(images, named)}"
+        line = f"{name}: {mapping.name}{images.describe()}; {counts}{self._describe_unread(images, named)}"
         known = {*named, *images.used_columns, *(value for _, value in mapping if isinstance(value, str))}
         unused = [f"column `{name}`" for name in columns.names if name not in known] + opened.notes
         line = "; ".join([line, *images.describe_unseen()])

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lmray.common.redaction import shorten_url
 from lmray.data.caching.row_locations import RowLocations
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.spec import DataSource, DataSpec
@@ -83,10 +84,10 @@ def sample_replay(
     count = 1 + int(np.abs(np.cumsum(pool.supervised[order]) - needed).argmin())
     table = TokenTable.from_examples([pool[index] for index in order[:count].tolist()])
     tokens = int(table.supervised.sum())
-    facts = {"source": spec.replay.source, "rows": rows.num_read, "held_out_too": int(is_held_out.sum())}
+    facts = {"source": shorten_url(spec.replay.source), "rows": rows.num_read, "held_out_too": int(is_held_out.sum())}
     facts |= {"examples": count, "supervised_tokens": tokens, "fraction": tokens / (own + tokens)}
     facts |= {"dropped": {reason: num for reason, num in rows.dropped.items() if num}}
-    facts |= {"unused_columns": rows.findings["unused_columns"].get(spec.replay.source, [])}
+    facts |= {"unused_columns": rows.findings["unused_columns"].get(facts["source"], [])}
     facts |= {"digest": sha256_json([_list_tokens(example) for example in table])}
     sampled = np.unique(pool.sources[order[:count]]).tolist()
     return ReplaySample(table, facts, collect_fingerprints(rows.train[index] for index in sampled))

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import redact_urls
+from lmray.common.redaction import redact_urls, shorten_urls
 from lmray.components.recipes._pairs import SCHEMA as PAIR_SCHEMA
 from lmray.components.recipes._pairs import PairRecipe
 from lmray.components.tasks._judge.chat import read_server_address
@@ -332,7 +332,7 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
         data = replace(data, digest=sha256_json([prompts.digest, processor.digest]))
     run_key = sha256_json([fields, model.digest, data.digest, digests])
     num_shards = -(-len(prompts) // job.output.shard_size)
-    return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards, prepared.limits)
+    return GeneratePlan(job.name, run_key, shorten_urls(fields), model, adapters, data, num_shards, prepared.limits)
 
 
 def plan_generation(job: BatchJob) -> GeneratePlan:
@@ -367,7 +367,7 @@ def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePla
     )
     run_key = sha256_json([fields, model.digest, prompts.digest, {}])
     num_shards = -(-len(prompts) // job.output.shard_size)
-    return GeneratePlan(job.name, run_key, fields, model, {}, data, num_shards, limits)
+    return GeneratePlan(job.name, run_key, shorten_urls(fields), model, {}, data, num_shards, limits)
 
 
 def _identity_fields(job: BatchJob) -> dict[str, Any]:
@@ -407,7 +407,7 @@ def adopt_stored_identity(job: BatchJob, plan: GeneratePlan) -> GeneratePlan:
         _check_same(stored, plan, job)
     except RunConflictError:  # `check_can_start` reports it
         return plan
-    return replace(plan, run_key=stored["run_key"], fields=stored["fields"])
+    return replace(plan, run_key=stored["run_key"], fields=shorten_urls(stored["fields"]))
 
 
 def check_can_start(job: BatchJob, plan: GeneratePlan) -> None:

@@ -43,6 +43,7 @@ from lmray.job.train import Fraction, TrainArgs, TrainJob
 from lmray.models.spec import ModelSpec
 from lmray.scheduling.resources.spec import Resources
 from lmray.store.artifacts.served import AdapterCache, ServedAdapter
+from lmray.store.storage.urls import restore_urls
 from lmray.store.upgrade.jobs import is_job_record, upgrade_job
 
 __all__ = [
@@ -143,13 +144,20 @@ def open_stored_job(document: Document) -> Document:
     if not is_job_record(document.tree, path.name):
         return document
 
-    values, written = upgrade_job(document.tree, document.source)
+    values, written = upgrade_job(_restore_urls(document).tree, document.source)
     tree = values
     kind = KINDS.get(str(values.get("kind")))
     if kind is not None:
         with suppress(ConfigError), decoding_file_in(path.parent):  # an override may still mend the job
             tree = dump_written(restore_job(kind, StoredJob(values, tuple(written)), document))
     return Document(document.source, tree, document.lines)
+
+
+def _restore_urls(document: Document) -> Document:
+    """A stored job, a report and a hint have short forms of URLs, which lead back to the whole URLs in their store."""
+    storage = document.tree.get("storage")
+    tree = restore_urls(document.tree, storage if isinstance(storage, str) else None, Path(document.source))
+    return document if tree == document.tree else Document(document.source, tree, document.lines)
 
 
 def find_job_class(tree: Mapping[str, Any]) -> type[Job]:
@@ -162,6 +170,7 @@ JOB_READING = Reading(open_stored_job, find_job_class)
 
 def decode_job(document: Document) -> Any:
     """The job that `document` describes; its `kind` selects the type."""
+    document = _restore_urls(document)
     kind = document.tree.get("kind")
     if kind is None:
         raise ConfigError(

@@ -12,6 +12,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+from lmray.common.redaction import shorten_urls
 from lmray.config import Config, OmitFromRunKey, dump
 from lmray.config.annotations import find_annotated, join_place, walk_fields
 from lmray.errors import RunChangedError, RunConflictError
@@ -43,7 +44,8 @@ def list_changes(
     fields = walk_fields(job)
     unwritten = {join_place(place) for place, section, name in fields if name not in section.model_fields_set}
     comparison = _Comparison([*ignore, *marked], unwritten)
-    return sorted(comparison.find_differences(stored, dump(job) if now is None else now, ""))
+    now = dump(job) if now is None else now
+    return sorted(comparison.find_differences(shorten_urls(stored), shorten_urls(now), ""))  # a record has either form
 
 
 @dataclass(frozen=True)
@@ -134,8 +136,8 @@ def check_same_plan(
         ignore: The fields that may differ.
         extra_keys: Further keys of both plans that must be equal.
     """
-    before = stored["fields"]
-    now = current["fields"]
+    before = shorten_urls(stored["fields"])
+    now = shorten_urls(current["fields"])
     others = [key for key in extra_keys if stored[key] != current[key]]
     has_same_inputs = all(stored[part]["digest"] == current[part]["digest"] for part in DIGESTED_PARTS)
     if has_same_inputs and not others and not list_changes(before, job, now=now, ignore=[*ignore, *SOURCES]):

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import redact_urls
+from lmray.common.redaction import redact_urls, shorten_url
 from lmray.components.rewards.model import Model as RewardModel
 from lmray.components.tasks.retention import Retention
 from lmray.components.tasks.retrieval import Retrieval
@@ -127,7 +127,7 @@ class Identity:
     """What an input was when a job read it. The field names are keys in stored files."""
 
     source: str
-    """The input as the job names it, without credentials."""
+    """The input as the job names it, with the short form of a URL."""
     digest: str
     """The digest of the input's content. For an artifact, its version."""
 
@@ -199,7 +199,7 @@ def _list_searched_inputs(sweep: SweepJob, known: set[str]) -> Iterator[Input]:
             for one in list_inputs(trial):
                 if one.source not in known:
                     # The choices may be in another order when the sweep resumes.
-                    yield replace(one, field=f"space.{key}={redact_urls(one.source)}")
+                    yield replace(one, field=f"space.{key}={shorten_url(one.source)}")
 
 
 def list_row_adapters(job: GenerateJob) -> list[Input]:
@@ -224,7 +224,7 @@ def identify_inputs(inputs: Iterable[Input], storage: str | None) -> dict[str, I
         DataError: Data cannot be found, read or downloaded.
         ArtifactError: A model or an artifact cannot be found.
     """
-    return {one.field: Identity(redact_urls(one.source), _hash_input(one, storage)) for one in inputs}
+    return {one.field: Identity(shorten_url(one.source), _hash_input(one, storage)) for one in inputs}
 
 
 def _hash_input(one: Input, storage: str | None) -> str:
@@ -262,7 +262,9 @@ def list_changed(before: Mapping[str, Identity], now: Mapping[str, Identity]) ->
 
 
 def decode_identities(tree: Mapping[str, Mapping[str, str]]) -> dict[str, Identity]:
-    return {field: Identity(entry["source"], entry["digest"]) for field, entry in tree.items()}
+    return {
+        redact_urls(field): Identity(redact_urls(entry["source"]), entry["digest"]) for field, entry in tree.items()
+    }
 
 
 def read_inputs(folder: Path) -> dict[str, Identity] | None:

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeGuard, TypeVar
 
 import yaml
 
+from lmray.common.redaction import shorten_urls
 from lmray.config import ComponentConfig, Config, Document, OmitFromRunKey, decode, dump, dump_written
 from lmray.config.annotations import Place, join_place, walk_fields
 from lmray.config.decode import open_sections
@@ -25,6 +26,7 @@ from lmray.job.base import Job
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import write_atomic
+from lmray.store.storage.urls import restore_urls, store_urls
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.jobs import WRITTEN_KEY, upgrade_job
 
@@ -60,7 +62,19 @@ class StoredJob:
 
     def has_chosen(self, place: Place, value: object) -> bool:
         """Whether lmray chose `value` for the field at `place`."""
-        return _holds(self.values, place) and _get(self.values, place) == value and not self.is_written(place)
+        return (
+            _holds(self.values, place)
+            and not self.is_written(place)
+            and shorten_urls(_get(self.values, place)) == shorten_urls(value)
+        )
+
+    def with_short_urls(self, storage: str | None) -> StoredJob:
+        """This job as it is written to a file. Its whole URLs go to the store at `storage`."""
+        return replace(self, values=store_urls(self.values, storage))
+
+    def with_whole_urls(self, storage: str | None = None, near: Path | None = None) -> StoredJob:
+        """This job with its whole URLs, from the store at `storage`, its own store, or that of the file `near`."""
+        return replace(self, values=restore_urls(self.values, storage or self.values.get("storage"), near))
 
     def to_yaml(self) -> str:
         record = with_format({**self.values, WRITTEN_KEY: list(self.written)})
@@ -108,7 +122,7 @@ def parse_stored_job(content: bytes | str, where: str) -> StoredJob:
 def read_stored_job(folder: Path) -> StoredJob | None:
     """Returns the job of the run in `folder`, if it has one. Raises like `parse_stored_job`."""
     path = folder / RunFolder.JOB
-    return parse_stored_job(path.read_bytes(), str(path)) if path.is_file() else None
+    return parse_stored_job(path.read_bytes(), str(path)).with_whole_urls(near=path) if path.is_file() else None
 
 
 def write_stored_job(folder: Path, job: Job, *, resumes: bool = True) -> None:
@@ -117,7 +131,7 @@ def write_stored_job(folder: Path, job: Job, *, resumes: bool = True) -> None:
     if resumes:
         with suppress(ArtifactError):  # the corrupt file is replaced
             earlier = read_stored_job(folder)
-    write_atomic(folder / RunFolder.JOB, StoredJob.from_job(job, earlier).to_yaml())
+    write_atomic(folder / RunFolder.JOB, StoredJob.from_job(job, earlier).with_short_urls(job.storage).to_yaml())
 
 
 def keep_chosen_values(job: AnyConfig, stored: StoredJob | None) -> AnyConfig:
@@ -126,6 +140,7 @@ def keep_chosen_values(job: AnyConfig, stored: StoredJob | None) -> AnyConfig:
     if stored is None or stored.values.get("kind") != getattr(job, "kind", None):
         return job
 
+    stored = stored.with_whole_urls(getattr(job, "storage", None))
     values = list(_list_kept(job, dump(job), stored, (), is_written=True, skips_placement=True))
     with suppress(ConfigError):
         return _with_values(job, values)
@@ -157,7 +172,7 @@ def _list_kept(
         is_set = is_written and name in section.model_fields_set
         is_chosen = not is_set and not stored.is_written(field_place)
         if is_chosen and not _is_same_class(value, before[name]):
-            if name not in now or now[name] != before[name]:
+            if name not in now or shorten_urls(now[name]) != shorten_urls(before[name]):
                 yield field_place, before[name]
             continue
 
@@ -222,13 +237,14 @@ def restore_job(kind: type[AnyJob], stored: StoredJob, document: Document) -> An
     return whole
 
 
-def load_stored_job(kind: type[AnyJob], path: Path) -> AnyJob | None:
+def load_stored_job(kind: type[AnyJob], path: Path, storage: str | None = None) -> AnyJob | None:
     """The job in the file `path`, if it exists. Imports no plug-in. Raises ConfigError if it is corrupt, or if it
-    has a plug-in that this process has not loaded, or with other source."""
+    has a plug-in that this process has not loaded, or with other source. `storage` is the file's store, for a copy
+    that was taken out of it."""
     if not path.is_file():
         return None
     try:
-        stored = parse_stored_job(path.read_bytes(), str(path))
+        stored = parse_stored_job(path.read_bytes(), str(path)).with_whole_urls(storage, path)
         values = _without_missing_trackers(stored.values)
         if (name := next(_find_missing_plugins(values), None)) is None:
             return restore_job(kind, StoredJob(values, stored.written), Document(str(path), {}))

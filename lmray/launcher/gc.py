@@ -12,7 +12,9 @@ from lmray.launcher import job_files, records
 from lmray.launcher.records import get_record_key, get_record_name, read_records
 from lmray.launcher.resumption import SUBMITTED_ID, ResumeKey, find_successor, get_work
 from lmray.launcher.state import JobRecord
+from lmray.store.runs.listing import RUNS_FOLDER
 from lmray.store.storage.store import Store, read_all
+from lmray.store.storage.urls import list_unused_urls
 
 KEYS_PER_REMOVAL = 500
 _DIGEST = re.compile(r"[0-9a-f]{64}")
@@ -30,7 +32,7 @@ class JobGarbage:
     files: Mapping[str, int]
     """The size in bytes, by key, of the records to remove, of their files, and of old files whose record is gone."""
     inputs: Mapping[str, int]
-    """The size in bytes, by key, of the old uploaded inputs that no remaining job refers to."""
+    """The size in bytes, by key, of the old uploaded inputs and URLs that no remaining job refers to."""
     kept: Sequence[JobRecord]
 
 
@@ -131,7 +133,8 @@ def plan_job_removal(
             files |= {key: sizes[key] for key in keys}
 
     inputs = [key for key in sizes if _INPUT_KEY.fullmatch(key)]
-    unreferenced = _drop_referenced(store, inputs, [key for key in sizes if key not in files])
+    remaining = [key for key in sizes if key not in files]
+    unreferenced = [*_drop_referenced(store, inputs, remaining), *list_unused_urls(store, remaining)]
     return JobGarbage(
         records=chosen,
         files=files,
@@ -176,7 +179,10 @@ def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = 
         store.remove(f"{job_files.FOLDER}/{name}/")
 
     # Read the manifests again: a job that has begun meanwhile relies on the inputs that it found in the store.
-    inputs = _drop_referenced(store, garbage.inputs, store.list(job_files.FOLDER))
+    uploads = [key for key in garbage.inputs if _INPUT_KEY.fullmatch(key)]
+    inputs = _drop_referenced(store, uploads, store.list(job_files.FOLDER))
+    if urls := garbage.inputs.keys() - set(uploads):
+        inputs += list_unused_urls(store, [*urls, *store.list(job_files.FOLDER), *store.list(RUNS_FOLDER)])
     _remove_keys(store, inputs)
     return JobGarbage(removed, files, {key: garbage.inputs[key] for key in inputs}, garbage.kept)
 

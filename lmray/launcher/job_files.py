@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +18,7 @@ from lmray.errors import ArtifactError
 from lmray.launcher.records import get_record_name
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.store.storage.files import sha256_file, to_json, write_atomic
+from lmray.store.storage.urls import restore_urls, store_urls
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.job_records import upgrade_job_manifest
 
@@ -62,7 +65,15 @@ def save_job_files(store: Store, record: JobRecord, job_files: JobFiles) -> None
     contents = {digests[place]: content for place, content in job_files.files.items()}
     with ThreadPoolExecutor(MAX_CONCURRENT_COPIES) as pool:
         list(pool.map(save, contents.keys(), contents.values()))
-    store.put(f"{prefix}/{JOB_FILE}", job_files.text.encode())
+    store.put(f"{prefix}/{JOB_FILE}", _change_urls(job_files.text, partial(store_urls, store=store)).encode())
+
+
+def _change_urls(text: str, change: Callable[[Any], Any]) -> str:
+    if "://" not in text:
+        return text
+    import yaml  # most jobs have no URL, and their supervisor does without it
+
+    return yaml.safe_dump(change(yaml.safe_load(text)), sort_keys=False, allow_unicode=True)
 
 
 def restore_job_files(store: Store, record: JobRecord, target: Path) -> JobFiles:
@@ -85,8 +96,9 @@ def restore_job_files(store: Store, record: JobRecord, target: Path) -> JobFiles
     digests = manifest["files"]
     with ThreadPoolExecutor(MAX_CONCURRENT_COPIES) as pool:
         paths = list(pool.map(restore, digests.keys(), digests.values()))
-    write_atomic(target / JOB_FILE, text)
-    return JobFiles(text.decode(), dict(zip(digests, paths, strict=True)), manifest["folder"], manifest["runtime_env"])
+    whole = _change_urls(text.decode(), partial(restore_urls, storage=store.location))
+    write_atomic(target / JOB_FILE, whole)
+    return JobFiles(whole, dict(zip(digests, paths, strict=True)), manifest["folder"], manifest["runtime_env"])
 
 
 def list_input_keys(store: Store, record: JobRecord) -> list[str]:

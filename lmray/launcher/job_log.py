@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from lmray.common.redaction import SECRET_VARIABLE, names_file, redact
+from lmray.common.redaction import SECRET_VARIABLE, has_secret, names_file
 from lmray.store.metrics.progress_state import ProgressState
 
 HEAD_BYTES = 64 * 2**10
@@ -99,6 +99,6 @@ def _join_ends(head: bytes, tail: bytes) -> str:
 def is_harmless_variable(name: str, value: str) -> bool:
     """Whether an environment variable is known to hold no secret. The path of a secret's file is not a secret."""
     is_named_secret = SECRET_VARIABLE.search(name) is not None and not names_file(name)
-    if is_named_secret or redact(value, {}) != value:
+    if is_named_secret or has_secret(value, {}):
         return False
     return bool(HARMLESS_VARIABLE.fullmatch(name) or HARMLESS_VALUE.fullmatch(value))

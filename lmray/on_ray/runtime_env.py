@@ -20,7 +20,7 @@ from typing import Any
 
 import yaml
 
-from lmray.common.redaction import redact
+from lmray.common.redaction import has_secret, redact
 from lmray.common.units import human_bytes
 from lmray.errors import ConfigError, did_you_mean
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
@@ -188,7 +188,7 @@ def _check_packages(runtime_env: RuntimeEnv, where: str) -> None:
         if included := _RELATIVE_INCLUDE.search(json.dumps(runtime_env[key])):
             found = f"its `{key}` has the line `{redact(included[1])}`, whose files do not reach the nodes"
             raise ConfigError(where, found, hint="list all packages in one file, as `uv pip compile` does")
-        if redact(text, {}) != text:
+        if has_secret(text, {}):
             hint = "set it on the nodes, and refer to it as in https://${INDEX_LOGIN}@HOST/simple"
             raise ConfigError(where, f"its `{key}` holds a credential, which Ray shows to all its users", hint=hint)
 
@@ -197,7 +197,7 @@ def _check_variables(variables: Mapping[str, str], where: str) -> None:
     for name, value in variables.items():
         literal = strip_node_variables(value)
         names_key_file = name == "GOOGLE_APPLICATION_CREDENTIALS" and value.startswith("/")
-        if not names_key_file and redact(literal, {name: literal}) != literal:
+        if not names_key_file and has_secret(literal, {name: literal}):
             hint = "set it on the nodes, by a Kubernetes Secret or an environment file (docs/clusters.md)"
             raise ConfigError(where, f"`env_vars.{name}` is a secret, which Ray shows to all its users", hint=hint)
 

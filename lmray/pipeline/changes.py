@@ -239,7 +239,11 @@ def _continue_step(earlier: StepRecord, config: Config, dependency_keys: Mapping
     if stored is None or any(earlier.needs.get(name) != key for name, key in dependency_keys.items()):
         return None
     kept = keep_chosen_values(config, stored)
-    return None if list_changes(stored.values, kept, now=redact_urls(dump(kept)), ignore=PLACEMENT) else kept
+
+    # A signed URL is renewed from time to time. Its content is compared with the recorded inputs.
+    urls = [one.field for one in list_inputs(kept) if "://" in one.source and one.field in (earlier.inputs or {})]
+    changes = list_changes(redact_urls(stored.values), kept, now=redact_urls(dump(kept)), ignore=[*PLACEMENT, *urls])
+    return None if changes else kept
 
 
 def _has_newer_files(inputs: Iterable[Input], time: float) -> bool:

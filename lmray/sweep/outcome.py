@@ -56,7 +56,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     if best is not None:
         best_job = make_best_job(job, best)
         keep_uploads(best_job, folder)
-        text = StoredJob.from_job(best_job).to_yaml()
+        text = StoredJob.from_job(best_job).with_short_urls(job.storage).to_yaml()
         _keep_edited_best_job(folder / "best.yaml", text, best_digest)
         write_atomic(folder / "best.yaml", text)
         best_digest = sha256_file(folder / "best.yaml")

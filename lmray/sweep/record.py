@@ -12,13 +12,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from lmray.common.redaction import redact_urls
+from lmray.common.redaction import SHORT_URL, redact_urls, shorten_urls
 from lmray.context import Result
+from lmray.job.stored import read_stored_job
 from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.result_details import ModelDetails
 from lmray.store.metrics.events import read_events
 from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import read_json, write_json
+from lmray.store.storage.urls import restore_urls
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.trials import upgrade_timed_metrics, upgrade_trial, upgrade_trial_error, upgrade_trial_stop
 from lmray.train.record import TRIAL_FILE, read_optional_record
@@ -112,7 +114,7 @@ def open_trial(
         stored["metric"] = metric
     if decoding is not None:
         stored["decoding"] = decoding
-    write_json(folder / TRIAL_FILE, with_format({**stored, "values": dict(values), "until": until}))
+    write_json(folder / TRIAL_FILE, with_format({**stored, "values": shorten_urls(dict(values)), "until": until}))
     for name in (STOPPED_FILE, ERROR_FILE):
         (folder / name).unlink(missing_ok=True)
 
@@ -200,7 +202,7 @@ def read_trial(folder: Path) -> Trial:
     ending = stopped or error
     return Trial(
         id=folder.name,
-        values=stored.get("values", {}),
+        values=_restore_urls(stored.get("values", {}), folder),
         state=state,
         metrics=(result["metrics"] if result else last) | late_metrics,
         step=events[-1]["step"] if events else 0,
@@ -212,6 +214,14 @@ def read_trial(folder: Path) -> Trial:
         details=_localize_details(result, folder) if result else None,
         cause=error["cause"] if error and not result else None,
     )
+
+
+def _restore_urls(values: Mapping[str, Any], folder: Path) -> Mapping[str, Any]:
+    """The `values` of the trial in `folder`, with the whole URLs that its sweep has stored."""
+    if not SHORT_URL.search(str(values)):
+        return values
+    sweep = read_stored_job(folder.parents[1])
+    return restore_urls(values, sweep.values.get("storage") if sweep else None, folder)
 
 
 def _read_trial_record(folder: Path) -> dict[str, Any]:

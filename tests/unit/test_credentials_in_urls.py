@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import html
 import os
+import re
+import shutil
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,11 +14,17 @@ import pytest
 from fastapi import HTTPException, Request
 from fastapi.responses import FileResponse
 
-from lmray.common.redaction import redact_urls
+from lmray.common.redaction import redact_urls, shorten_url
 from lmray.config import Document, dump
+from lmray.config.places import cache_root
+from lmray.context import Result
 from lmray.data.readers.downloads import download
 from lmray.errors import DataError, DivergenceError, RemoteError
-from lmray.job import decode_job
+from lmray.job import decode_job, load
+from lmray.job.stored import write_stored_job
+from lmray.launcher.input_files import format_job
+from lmray.launcher.job_files import restore_job_files
+from lmray.launcher.records import list_record_keys, read_records
 from lmray.launcher.state import Returned
 from lmray.launcher.tracker import report_job, track_unless_supervised
 from lmray.models.exporting.publish import publish
@@ -30,20 +38,13 @@ from lmray.testing.listening import listening
 from lmray.train.reporting.report import write_report
 from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
+from tests.unit.cli.conftest import cli  # noqa: F401  a fixture
 from tests.unit.federate.conftest import run as federate  # noqa: F401  a fixture
 from tests.unit.generate.teacher import Teacher, make_job, read_rows
 from tests.unit.models.hub import standing_in
 from tests.unit.teams.console.views import connect_views
 
 MARKER = "made0up0marker"
-NEEDED_TO_RESUME = (
-    "job-files/*/job.yaml",
-    "runs/**/job.yaml",
-    "runs/**/plan.json",
-    "runs/*/best.yaml",
-    "runs/*/trials/*/trial.json",
-)
-"""The only files that may have a credential. SECURITY.md lists them for users."""
 USERS_URL = "http://a/?key=own"
 """Is in every row, where it must stay."""
 
@@ -56,7 +57,10 @@ class Server:
     model: Teacher
 
     def sign(self, path: str) -> str:
-        return f"{self.url}/{path}?X-Amz-Signature={MARKER}&X-Goog-Signature={MARKER}&sig=a/{MARKER}"
+        url = f"{self.url}/{path}?X-Amz-Signature={MARKER}&X-Goog-Signature={MARKER}&sig=a/{MARKER}"
+        if path.endswith(".jsonl"):  # a source may have its secret anywhere
+            return url.replace(f"/{path}", f"/s/{MARKER}/{path}") + f"&share={MARKER}"
+        return url
 
     def make_engine(self):
         return {"name": "openai", "url": self.url, "model": "big", "tokens": "text", "max_length": 1024}
@@ -75,11 +79,11 @@ def server(tmp_path_factory):
         if request.query_params["sig"] != f"a/{MARKER}":
             raise HTTPException(403)
 
-    @app.api_route("/rows.jsonl", methods=["GET", "HEAD"])
-    @app.api_route("/validation.jsonl", methods=["GET", "HEAD"])
+    @app.api_route(f"/s/{MARKER}/rows.jsonl", methods=["GET", "HEAD"])
+    @app.api_route(f"/s/{MARKER}/validation.jsonl", methods=["GET", "HEAD"])
     async def send_rows(request: Request):
         authenticate(request)
-        return FileResponse(folder / request.url.path.lstrip("/"))
+        return FileResponse(folder / Path(request.url.path).name)
 
     @app.post("/score")
     async def score(request: Request):
@@ -106,11 +110,11 @@ def find_leaks(tmp_path, capsys):
 
     def find():
         store = open_store()
-        files = [path for path in tmp_path.rglob("*") if not path.is_relative_to(os.environ["LMRAY_CACHE"])]
+        files = {*tmp_path.rglob("*"), *cache_root().rglob("*")}
         marked = {path for path in files if path.is_file() and MARKER.encode() in path.read_bytes()}
-        assert marked & set(store.root.glob("job-files/*/job.yaml")), "the job could not be resumed"
-        needed = {path for pattern in NEEDED_TO_RESUME for path in store.root.glob(pattern)}
-        leaks = sorted(str(path.relative_to(tmp_path)) for path in marked - needed)
+        needed = set(store.root.glob("urls/*"))
+        assert marked & needed, "the job could not be resumed"
+        leaks = sorted(str(os.path.relpath(path, tmp_path)) for path in marked - needed)
 
         console = connect_views(store)
         routes = ["/runs?sort=data.train", "/registry", "/history"]
@@ -160,6 +164,7 @@ def test_training_that_is_resumed_tracked_and_published(training, server, find_l
         publish(artifacts, artifacts.find("tuned"), "hf:someone/tuned")
 
     assert find_leaks() == []
+    assert len(open_store().list("urls")) == 2, "one file for the data, and one for the reward"
     assert MARKER not in str(hub.repos)
     assert USERS_URL in (run_folder(job) / "report.html").read_text()
 
@@ -167,6 +172,60 @@ def test_training_that_is_resumed_tracked_and_published(training, server, find_l
     page = html.escape(f"{server.sign('rows.jsonl')} {USERS_URL}")
     (run_folder(job) / "report.html").write_text(page)
     assert find_leaks() == ["store/runs/tiny/report.html"]
+
+
+def test_a_stored_job_runs_again_with_its_url_until_gc_finds_no_job_that_has_it(training, server, cli, tmp_path):  # noqa: F811
+    job = training()
+    store = open_store()
+    with tracking(job) as report:
+        write_stored_job(run_folder(job), job)
+        report(Returned(Result("succeeded", run="").to_json()))
+    (record,) = read_records(store, list_record_keys(store))
+    url = job.data.train[0].source
+
+    restore_job_files(store, record, tmp_path / "resumed")
+    assert url in (tmp_path / "resumed" / "job.yaml").read_text()
+    shutil.copytree(store.root, tmp_path / "moved")
+    downloaded = shutil.copy(run_folder(job) / "job.yaml", tmp_path)
+    assert load(downloaded).data.train[0].source == url
+    assert load(downloaded, f"data.replay={{source: {shorten_url(url)}}}").data.replay.source == url
+
+    assert cli("gc", "--older-than", "0", "--yes").code == 0
+    assert store.list("urls")
+    assert cli("runs", "remove", job.name, "--yes").code == 0
+    assert cli("gc", "--older-than", "0", "--yes").code == 0
+    assert not store.list("urls")
+    assert load(downloaded).data.train[0].source == shorten_url(url)
+    assert load(tmp_path / "moved" / "runs" / job.name / "job.yaml").data.train[0].source == url
+
+
+def test_what_shows_a_job_has_the_host_the_file_name_and_a_digest(training, cli, tmp_path):  # noqa: F811
+    job = training()
+    path = tmp_path / "own.yaml"
+    path.write_text(format_job(job))
+    shown = [repr(job), repr(job.data), str(job.data.train[0])]
+    for words in (["check"], ["check", "--json"], ["show"]):
+        output = cli(*words, str(path))
+        assert output.code == 0, output.err
+        shown.append(output.out + output.err)
+
+    for text in shown:
+        assert MARKER not in text
+        assert re.search(r"http://127.0.0.1:\d+/redacted-[0-9a-f]{16}/rows.jsonl", text)
+
+
+def test_a_run_that_stored_whole_urls_is_still_its_jobs_run(training, tmp_path):
+    job = training()
+    url = job.data.train[0].source
+    assert run_here(job, tmp_path / "scratch", stop_at=1).status == "stopped"
+    for name in ("job.yaml", "plan.json"):
+        path = run_folder(job) / name
+        path.write_text(path.read_text().replace(shorten_url(url), url))
+    open_store().remove("urls/")
+
+    assert run_in_process(job).status == "succeeded"
+    assert run_in_process(job).status == "already-done"
+    assert MARKER not in (run_folder(job) / "job.yaml").read_text() + (run_folder(job) / "plan.json").read_text()
 
 
 def find_marked_checkpoints(job):
@@ -182,7 +241,7 @@ def test_training_without_its_data(training, find_leaks):
 
 
 def test_a_source_copied_from_a_report_asks_for_its_credentials(server):
-    with pytest.raises(DataError, match=r"replace `\[redacted\]` in the job"):
+    with pytest.raises(DataError, match="with the whole URL"):
         download(redact_urls(server.sign("rows.jsonl")))
     with pytest.raises(DataError, match="check the address"):
         download(server.sign("missing.jsonl"))

@@ -40,6 +40,7 @@ STORE_KINDS = {
     "jobs": ("job records and logs", GC),
     "job-files": ("job records and logs", GC),
     "job-inputs": ("uploaded inputs", GC),
+    "urls": ("uploaded inputs", GC),
     snapshots.FOLDER: ("data snapshots", GC),
     "endpoints": ("teams' files", "DELETE /v1/files/ID"),
     "chat-replies": ("replies of chat servers", None),

@@ -161,7 +161,7 @@ def _read_job(store: Store, run: ScoredRun) -> TrainJob:
         stored = parse_stored_job(store.get(where) or b"", where)
     except ArtifactError as error:
         raise ArtifactError(where, "is missing or corrupt, so the rows that were scored are unknown") from error
-    tree = stored.values
+    tree = stored.with_whole_urls(store.location).values
     if tree.get("kind") != "train":
         raise ArtifactError(where, f"is a job of kind `{tree.get('kind')}`", allowed="a training run, or a trial")
 

@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlsplit
 import fsspec
 from filelock import FileLock
 
-from lmray.common.redaction import REDACTED
+from lmray.common.redaction import REDACTED, SHORT_URL, shorten_url
 from lmray.config.paths import is_partition
 from lmray.config.places import data_cache_root
 from lmray.data.readers.buckets import BucketFileSystem
@@ -49,7 +49,11 @@ def download(url: str, split: Split | None = None) -> Listing:
     Files are cached by URL and version (ETag, date, size), so changed data is downloaded again. A file that has only a
     size is downloaded each time. Raises DataError if the download fails.
     """
-    where = f"data source `{url}`"
+    where = f"data source `{shorten_url(url)}`"
+    if SHORT_URL.fullmatch(url) or REDACTED in url:
+        hint = "replace it in the job with the whole URL; only the store of the job's run knows that"
+        raise DataError(where, "is the redacted form of a URL, as reports and stored jobs have it", hint=hint)
+
     try:
         filesystem, path = _open_filesystem(url)
         remote = _list_files(url, filesystem, path, split)
@@ -65,9 +69,8 @@ def download(url: str, split: Split | None = None) -> Listing:
         raise DataError(where, f"a library is missing: {error}", hint="install it, or use a local file") from None
     except Exception as error:  # every protocol has its own exception types
         reason = next(iter(str(error).splitlines()), "")
+        reason = reason.replace(url, shorten_url(url))
         hint = "check the address and the network, or use a local file"
-        if REDACTED in url:  # the error looks the same with real credentials
-            hint = f"replace `{REDACTED}` in the job with the URL's credentials, which reports and the console hide"
         raise DataError(where, f"could not be downloaded: {type(error).__name__}: {reason}", hint=hint) from None
 
 
@@ -87,7 +90,7 @@ def _list_files(url: str, filesystem: AbstractFileSystem, path: str, split: Spli
     if _is_web(path):  # a web server has no listings
         if _get_suffix(path) not in SUFFIXES:
             found = f"unknown file type `{_get_suffix(path)}`"
-            raise DataError(f"data source `{url}`", found, allowed=" ".join(SUFFIXES))
+            raise DataError(f"data source `{shorten_url(url)}`", found, allowed=" ".join(SUFFIXES))
         file = Path(unquote(urlsplit(path).path))
         return Listing((file,), (), find_partitions(file.parent, [file]), {file: path})
 

@@ -16,6 +16,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from lmray.common.redaction import shorten_url
 from lmray.config import dump
 from lmray.config.paths import JOB_FOLDER, glob_paths, is_relative
 from lmray.data.base import DataRow, Mapping
@@ -124,10 +125,10 @@ def _open_files(
     """Opens a `source` that consists of files, local or downloaded; the arguments are those of `open_source`."""
     listing = download(source, split) if is_url(source) else _list_local_files(source, mapping, split)
     files = listing.files
-    urls = listing.urls
+    urls = {path: shorten_url(url) for path, url in listing.urls.items()}  # every row's place is named by its file
     notes = list(listing.notes)
     input_files = mapping.list_input_files(files) if mapping else files
-    inputs = tuple((urls.get(path) or str(path), _hash_file(path, urls.get(path))) for path in input_files)
+    inputs = tuple((listing.urls.get(path) or str(path), _hash_file(path, urls.get(path))) for path in input_files)
     # A relative path does not show the partition folders that it starts in.
     partitions = sorted({repr(found) for found in listing.partitions.values() if found})
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
+from lmray.common.redaction import shorten_url
 from lmray.config.places import data_cache_root
 from lmray.data.bad_rows import BadRowCollector, UnusableRowError, describe_first_rows
 from lmray.data.base import DataRow, Example, check_pair_differs
@@ -262,7 +263,7 @@ def map_shard(options: RowOptions, start: SourceState, pieces: Iterable[Piece]) 
 
 def _list_folders(source: DataSource) -> list[str]:
     """What the paths of image files start from in this process."""
-    return [os.path.abspath(source.source), os.path.expanduser("~"), str(data_cache_root())]
+    return [os.path.abspath(shorten_url(source.source)), os.path.expanduser("~"), str(data_cache_root())]
 
 
 def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool, require_completion: bool) -> Example:

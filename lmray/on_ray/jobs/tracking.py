@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import redact
+from lmray.common.redaction import has_secret
 from lmray.errors import ConfigError
 from lmray.launcher.job_log import is_harmless_variable
 from lmray.launcher.records import PREEMPTED_KEY, RESUMES_KEY
@@ -157,7 +157,7 @@ def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
 
 def _may_hold_secret(field: object) -> bool:
     text = strip_node_variables(json.dumps(field))
-    if redact(text) != text:
+    if has_secret(text):
         return True
     if not isinstance(field, Mapping):
         return False

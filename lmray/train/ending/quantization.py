@@ -326,7 +326,7 @@ def _find_job(artifacts: Artifacts, artifact: Artifact) -> TrainJob | None:
                     raise ArtifactError(
                         f"{store.location}/{place}", f"has no {RunFolder.JOB}", hint="add `--job job.yaml`"
                     )
-                job = load_stored_job(TrainJob, Path(scratch, RunFolder.JOB))
+                job = load_stored_job(TrainJob, Path(scratch, RunFolder.JOB), store.location)
             if job is None:
                 return None
             # Whoever trained it trusted the model's code on their machines, which says nothing for this user.

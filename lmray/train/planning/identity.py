@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from lmray.common.redaction import shorten_urls
 from lmray.config import dump_for_run_key
 from lmray.errors import ArtifactError, RunConflictError
 from lmray.job import TrainJob
@@ -54,7 +55,7 @@ def compute_identity(job: TrainJob, prepared: PreparedTraining, *, data_digest: 
     data = data_digest or prepared.digest
     digests = {"model": {"digest": model}, "data": {"digest": data}}
     run_key = UNKNOWN if data == UNKNOWN else sha256_json([_select_key_fields(fields, job, prepared), model, data])
-    return {"name": job.name, "run_key": run_key, "fields": fields, **digests}
+    return {"name": job.name, "run_key": run_key, "fields": shorten_urls(fields), **digests}
 
 
 def _without_neutral_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -74,7 +75,7 @@ def resume_identity(stored: Mapping[str, Any], current: Mapping[str, Any]) -> di
     settings that may change from the `current` identity."""
     fields = {key: value for key, value in stored["fields"].items() if not key.startswith(CHANGEABLE_PREFIXES)}
     fields |= {key: value for key, value in current["fields"].items() if key.startswith(CHANGEABLE_PREFIXES)}
-    return {**stored, "fields": fields}
+    return {**stored, "fields": shorten_urls(fields)}
 
 
 def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) -> Mapping[str, Any] | None:

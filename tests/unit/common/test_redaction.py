@@ -4,31 +4,34 @@ from __future__ import annotations
 
 import html
 import pickle
+import re
 
 import pytest
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import redact, redact_job_urls, redact_urls
+from lmray.common.redaction import has_secret, redact, redact_job_urls, redact_urls, shorten_url, shorten_urls
+from lmray.data.readers.encodings import COMPRESSION_SUFFIXES
+from lmray.data.readers.files import SUFFIXES
 from lmray.errors import ConfigError, RemoteError
 from lmray.inference.protocol.failures import to_http_error
 from lmray.store.audit.log import AuditLog, record
 from lmray.store.storage.store import open_store
 
 URLS = (
-    "https://{0}@host/a.jsonl",
+    "https://{0}@host/v1",
     "hg+https://{0}@host/own@main",
-    "sftp://me@corp:{0}@host/a.jsonl",
-    "https://host/a.jsonl?X-Amz-Credential={0}&X-Amz-Expires=60&X-Amz-Security-Token={0}&X-Amz-Signature={0}",
-    "https://host/a.jsonl?AWSAccessKeyId={0}&Signature={0}&Expires=60",
-    "https://host/a.jsonl?X-Goog-Credential={0}&x-goog-signature={0}",
-    "https://host/a.jsonl?GoogleAccessId={0}&Signature={0}",
-    "https://host/a.jsonl?sv=2024-11-04&se=2027-01-01T00:00:00Z&sig={0}",
-    "https://host/a.jsonl?sv=1\\u0026sig={0}",
-    "https://host/a.jsonl?sv=1;sig={0}",
+    "sftp://me@corp:{0}@host/v1",
+    "https://host/v1?X-Amz-Credential={0}&X-Amz-Expires=60&X-Amz-Security-Token={0}&X-Amz-Signature={0}",
+    "https://host/v1?AWSAccessKeyId={0}&Signature={0}&Expires=60",
+    "https://host/v1?X-Goog-Credential={0}&x-goog-signature={0}",
+    "https://host/v1?GoogleAccessId={0}&Signature={0}",
+    "https://host/v1?sv=2024-11-04&se=2027-01-01T00:00:00Z&sig={0}",
+    "https://host/v1?sv=1\\u0026sig={0}",
+    "https://host/v1?sv=1;sig={0}",
     "https://host/score?code={0}&access_token={0}&api-key={0}&auth={0}&__token__={0}",
 )
-URL = "https://me:hunter2@host/a.jsonl?v=1&sig=hunter2"
-SHOWN = "https://[redacted]@host/a.jsonl?v=1&sig=[redacted]"
+URL = "https://me:hunter2@host/v1?v=1&sig=hunter2"
+SHOWN = "https://[redacted]@host/v1?v=1&sig=[redacted]"
 
 
 @pytest.mark.parametrize("url", URLS)
@@ -39,6 +42,41 @@ def test_a_credential_is_replaced_and_the_text_around_it_stays(url):
             assert redact_urls(text.format(url.format(secret))) == expected
             assert redact_urls(expected) == expected
         assert secret not in redact(url.format(secret), {})
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "https://host/s/hunter2/a.jsonl",
+        "https://host/a.jsonl?share=hunter2",
+        "https://host/a.jsonl?hunter2#hunter2",
+        "https://host/a.jsonl;session=hunter2",
+        "https://me:hunter2/b@host/a.jsonl?sig=a/hunter2",
+    ],
+)
+def test_a_source_keeps_its_host_its_file_name_and_a_digest(url):
+    short = shorten_url(url)
+    assert re.fullmatch(r"https://host/redacted-[0-9a-f]{16}/a\.jsonl", short)
+    assert short != shorten_url(url.replace("hunter2", "hunter3"))
+    for text in ("{}", "source `{}`: empty", "{}:12: bad row", "({}), or", "['{}']", "<td>{}</td>", "{{source: {}}}"):
+        assert redact_urls(text.format(url)) == redact(text.format(url), {}) == text.format(short)
+        assert redact_urls(text.format(short)) == text.format(short)
+    assert "hunter2" not in redact_job_urls(html.escape(f"{url}:3"), f"source: {url}")
+
+
+def test_every_type_of_data_file_is_recognized_in_a_text():
+    for name in (f"a{suffix}{compression}" for suffix in SUFFIXES for compression in ("", *COMPRESSION_SUFFIXES)):
+        assert "hunter2" not in redact_urls(f"reading https://host/hunter2/{name}.")
+
+
+def test_a_job_loses_any_source_and_keeps_its_texts():
+    sources = ["https://host/s/hunter2?dl=1", "https://host/hunter2/my rows.csv", "zip://a.csv::https://host/hunter2"]
+    space = {"data.train.0.source": {"choice": sources}}
+    assert "hunter2" not in str([shorten_urls(space), redact_urls([{"source": source} for source in sources])])
+
+    kept = {"system": "See https://host/docs/a.md?key=1", "url": "https://host/api/v1", "source": "s3://bucket/a/b.csv"}
+    assert shorten_urls(kept) == kept
+    assert not has_secret("-r https://host/files/requirements.txt", {})
 
 
 def test_a_password_with_slashes_is_told_from_a_port_and_a_path():
