@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
+from lmray.common.redaction import shorten_url
 from lmray.component_types import METHODS
 from lmray.components.methods.base import Method
 from lmray.config import Component, Config, Document, decode, with_overrides
@@ -332,8 +333,8 @@ def _describe_decision(source: GuessedSource) -> list[str]:
 
 
 def derive_name(source: str) -> str:
-    """A valid run name from the last alphanumeric component of `source`, without file suffixes."""
-    for part in reversed(unicodedata.normalize("NFC", source).replace(ENTRY, "").split("/")):
+    """A valid run name from the last alphanumeric component of `source`, without file suffixes or a query."""
+    for part in reversed(unicodedata.normalize("NFC", shorten_url(source)).replace(ENTRY, "").split("/")):
         while Path(part).suffix.lower() in FILE_SUFFIXES:
             part = Path(part).stem
         if name := re.sub(r"[^\w.\-]+", "-", part).strip("-._")[:64]:

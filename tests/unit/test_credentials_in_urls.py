@@ -28,6 +28,7 @@ from lmray.launcher.records import list_record_keys, read_records
 from lmray.launcher.state import Returned
 from lmray.launcher.tracker import report_job, track_unless_supervised
 from lmray.models.exporting.publish import publish
+from lmray.new.train import derive_name
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.programs import open_local_context
 from lmray.store.artifacts.artifact import Artifacts
@@ -209,6 +210,7 @@ def test_what_shows_a_job_has_the_host_the_file_name_and_a_digest(training, cli,
         assert output.code == 0, output.err
         shown.append(output.out + output.err)
 
+    assert derive_name(job.data.train[0].source) == "rows"
     for text in shown:
         assert MARKER not in text
         assert re.search(r"http://127.0.0.1:\d+/redacted-[0-9a-f]{16}/rows.jsonl", text)

@@ -133,7 +133,10 @@ def test_rows_without_a_verdict_come_last_and_are_not_compared():
             [f"/ray/working_dir_files/_ray_pkg_1/uploads/{digit * 16}/a.csv:3" for digit in "01"],
             [(f"uploads/{digit * 16}/a.csv", 3) for digit in "01"],
         ),
-        (["https://me:secret@host.invalid:8443/a.csv:3"], [("https://[redacted]@host.invalid:8443/a.csv", 3)]),
+        (
+            ["https://me:secret@host.invalid:8443/a.csv:3"],
+            [("https://host.invalid:8443/redacted-3df0e8277013d83f/a.csv", 3)],
+        ),
         (["notes.txt"], [("notes.txt", None)]),
     ],
 )

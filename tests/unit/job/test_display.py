@@ -33,7 +33,7 @@ def test_no_secret_is_displayed(monkeypatch):
     monkeypatch.setenv("MY_TOKEN", "hunter2-of-the-environment")
     sources = ["https://ann:hunter2@host/a.csv", "https://host/b.csv?sig=hunter2", "/hunter2-of-the-environment.csv"]
     shown = repr(read_job(yaml.safe_load(SHORT) | {"data": sources}))
-    assert "hunter2" not in shown and "host/b.csv" in shown
+    assert "hunter2" not in shown and "https://host/" in shown and "/b.csv" in shown
 
     public = {"api_key_file": "/key", "eos_token": "</s>", "max_tokens": 5, "args": ["--seed", "1"]}
     secret = {"api_key": "hunter2", "headers": {"Authorization": "hunter2"}}
