@@ -18,7 +18,6 @@ from lmray.errors import ArtifactError
 from lmray.launcher.records import get_record_name
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.store.storage.files import sha256_file, to_json, write_atomic
-from lmray.store.storage.urls import restore_urls, store_urls
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.job_records import upgrade_job_manifest
 
@@ -51,6 +50,8 @@ def save_log(store: Store, record: JobRecord, text: str) -> None:
 
 
 def save_job_files(store: Store, record: JobRecord, job_files: JobFiles) -> None:
+    from lmray.store.storage.urls import store_urls  # a job's supervisor starts without pydantic
+
     prefix = get_files_prefix(record)
     digests = {place: _hash(content) for place, content in job_files.files.items()}
     manifest = {"files": digests, "folder": job_files.folder, "runtime_env": job_files.runtime_env}
@@ -71,7 +72,7 @@ def save_job_files(store: Store, record: JobRecord, job_files: JobFiles) -> None
 def _change_urls(text: str, change: Callable[[Any], Any]) -> str:
     if "://" not in text:
         return text
-    import yaml  # most jobs have no URL, and their supervisor does without it
+    import yaml
 
     return yaml.safe_dump(change(yaml.safe_load(text)), sort_keys=False, allow_unicode=True)
 
@@ -79,6 +80,8 @@ def _change_urls(text: str, change: Callable[[Any], Any]) -> str:
 def restore_job_files(store: Store, record: JobRecord, target: Path) -> JobFiles:
     """Writes the job file, the plug-ins and the inputs of `record` into the empty folder `target`. Raises ArtifactError
     if a file is missing or damaged in the store."""
+    from lmray.store.storage.urls import restore_urls
+
     prefix = get_files_prefix(record)
     hint = "submit the job's file again; it resumes from its last checkpoint"
     text = store.get(f"{prefix}/{JOB_FILE}")
