@@ -29,6 +29,26 @@ def run_app(argv: Sequence[str] | None) -> None:
     except ModuleNotFoundError as error:
         _raise_if_client_only(error)
         raise
+    except OSError as error:
+        _raise_if_not_writable(error)
+        raise
+
+
+def _raise_if_not_writable(error: OSError) -> None:
+    from lmray.errors import CapacityError
+    from lmray.store.storage.files import describe_write_error, is_disk_full
+
+    if describe_write_error(error) is None:
+        return
+
+    # A store notes on its errors that it is full or read-only. Another error may be about any path, or about a read.
+    notes = getattr(error, "__notes__", [])
+    found = "; ".join([str(error.strerror), *notes])
+    if is_disk_full(error):
+        hint = "free some space; `lmray gc --dry-run` shows what fills the store and the cache"
+    else:
+        hint = "run the command as a user who has access there, on a read-write mount"
+    raise CapacityError(str(error.filename or "writing a file"), found, hint=hint) from error
 
 
 def _raise_if_client_only(error: ModuleNotFoundError) -> None:

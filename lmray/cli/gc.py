@@ -28,6 +28,7 @@ LABELS = {
     "inputs": "uploaded input(s)",
     "snapshots": "data snapshot(s)",
     "submissions": "finished submission(s) of Ray",
+    "leftovers": "leftover(s) of interrupted commands",
     "cache_entries": "cache entries",
 }
 Garbage = Mapping[str, Mapping[str, int]]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -53,19 +55,40 @@ def _report_trainings(runs: list[str], store: str | None, out: Path | None) -> t
     from lmray.store.storage.files import write_atomic
     from lmray.train.record import read_record
     from lmray.train.reporting.compare import RunComparison, write_comparison
-    from lmray.train.reporting.report import write_report
 
     folders = [_find_folder(run, store) for run in runs]
     comparison = RunComparison([read_record(folder) for folder in folders])
     written = out
     if len(runs) == 1:
-        page = write_report(folders[0])
+        page = _write_training_report(folders[0])
         written = out or page
         if out is not None:
             write_atomic(out, page.read_bytes())
     elif out is not None:
         write_comparison(comparison, out)
     return comparison.to_json(), _format_comparison(comparison), written
+
+
+def _write_training_report(folder: Path) -> Path:
+    """Writes the report again, without losing an edit of the earlier page."""
+    from lmray.store.runs.written import keep_edited_files
+    from lmray.train.reporting.report import LOSS_PLOT, write_report
+
+    into = _find_writable(folder)
+    if into != folder:
+        return write_report(folder, into=into)
+
+    keep_edited_files(folder.resolve(), (RunFolder.REPORT, LOSS_PLOT))
+    page = write_report(folder)
+    RunFolder(folder).relist(RunFolder.REPORT, LOSS_PLOT)
+    return page
+
+
+def _find_writable(folder: Path) -> Path:
+    """`folder`, or a new temporary folder if the user may only read the run."""
+    if folder.is_dir() and not os.access(folder, os.W_OK):
+        return Path(tempfile.mkdtemp(prefix="lmray-report-"))
+    return folder
 
 
 def _report_other_kind(store: Store, prefix: str, out: Path | None) -> tuple[dict[str, Any], str, Path]:
@@ -78,7 +101,7 @@ def _report_other_kind(store: Store, prefix: str, out: Path | None) -> tuple[dic
     if out is None and found.page_key is not None and isinstance(store, FileStore):
         written = store.root / found.page_key
     else:
-        written = out or store.root / prefix / SUMMARY_PAGE
+        written = out or _find_writable(store.root / prefix) / SUMMARY_PAGE
         own_page = store.get(found.page_key) if found.page_key else None
         write_atomic(written, own_page or found.render_summary())
     return found.to_json(), found.format_text(), written

@@ -17,14 +17,15 @@ from lmray.cli.owners import CONFIRM_RESTART, confirm_archiving
 from lmray.cli.run import find_store_access, format_for_terminal
 from lmray.cli.targets import print_store
 from lmray.common.units import human_bytes
-from lmray.errors import CapacityError
+from lmray.errors import ArtifactError, CapacityError
 
 if TYPE_CHECKING:
     from lmray.launcher.summary import StoreAccess, Summary
     from lmray.store.runs.listing import RunSummary
+    from lmray.store.storage.store import Store
 
 app = typer.Typer(help="List, show, download and remove the runs of a store.", no_args_is_help=True)
-MAX_LISTED = 5
+MAX_LISTED = 20
 COLUMNS = ("name", "kind", "state", "step", "loss", "size", "when", "owner")
 
 
@@ -93,6 +94,8 @@ def _summarize_progress(run: RunSummary) -> Summary:
 
     if run.state == "unfinished":
         lines.append(Line("next", "running the same job again resumes the run"))
+    elif run.state == "removing":
+        lines.append(Line("next", f"`lmray runs remove {run.name}` finishes an interrupted removal"))
     elif run.state == "failed":
         status += ": the training has diverged"
         advice = "inspect the rows that diverged.json names, or lower `train.learning_rate` under another `name`"
@@ -180,21 +183,21 @@ def remove(
 ) -> None:
     """Remove runs and their checkpoints, but not their artifacts. Shows the space it frees and asks first."""
     from lmray.launcher.removal.reader import StoreReader, explain_read_errors
-    from lmray.launcher.removal.run_files import list_kept_files, remove_own_files
+    from lmray.launcher.removal.references import References
+    from lmray.launcher.removal.run_files import list_kept_files, remove_runs
     from lmray.launcher.removal.runs import check_runs_unneeded
-    from lmray.store.audit.log import record
     from lmray.store.audit.owners import is_colleague
-    from lmray.store.runs.listing import find_run
     from lmray.store.storage.store import open_store
 
     opened = open_store(store)
     with explain_read_errors(opened):
-        selected = [find_run(opened, name) for name in dict.fromkeys(runs)]
+        selected = _select_for_removal(opened, list(dict.fromkeys(runs)))
     if running := [run.name for run in selected if run.state == "running"]:
         hint = "stop it first: Ctrl-C where it runs, or `lmray jobs stop ID`"
         raise CapacityError(f"run `{running[0]}`", "is running", hint=hint)
     names = [run.name for run in selected]
     reader = StoreReader(opened)
+    known_jobs = {job.id for job in References(reader).jobs}
     check_runs_unneeded(reader, names)
     with explain_read_errors(opened):
         kept = {name: list_kept_files(opened, name) for name in names}
@@ -210,17 +213,38 @@ def remove(
         )
         if paths := kept[run.name]:
             listed = ", ".join(paths[:MAX_LISTED]) + (", ..." if len(paths) > MAX_LISTED else "")
-            print_stderr(f"  {len(paths)} file(s) that lmray did not write stay in its folder: {listed}")
+            print_stderr(
+                f"  {len(paths)} file(s) stay, since lmray did not write them, or they may be edited: {listed}"
+            )
             sizes = opened.sizes(f"runs/{run.name}")
             total -= sum(sizes.get(f"runs/{run.name}/{path}", 0) for path in paths)
     confirm_removal(f"Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
-    if not yes:  # the answer may have taken hours
-        check_runs_unneeded(reader, names)
 
+    remove_runs(reader, names, known_jobs=known_jobs)
+    value = {"removed": names, "bytes": total, "kept": {name: paths for name, paths in kept.items() if paths}}
+    emit(value, f"removed {', '.join(names)}, freed {human_bytes(total)}", as_json=as_json)
+
+
+def _select_for_removal(store: Store, names: list[str]) -> list[RunSummary]:
+    """Raises ArtifactError for an unknown name, unless the command repeats an interrupted one that has removed it."""
+    from lmray.store.runs.listing import RUNS_FOLDER, find_run
+    from lmray.store.runs.written import RunFiles
+
+    selected = []
+    unknown = []
     for name in names:
-        remove_own_files(opened, name)
-        record(opened, "run.remove", name)
-    emit({"removed": names, "bytes": total}, f"removed {', '.join(names)}, freed {human_bytes(total)}", as_json=as_json)
+        try:
+            selected.append(find_run(store, name))
+        except ArtifactError as error:
+            unknown.append(error)
+
+    # The mark is the last file to go, and leaves an empty folder.
+    if any(run.state == "removing" or not store.list_stamps(f"{RUNS_FOLDER}/{run.name}") for run in selected):
+        files = {run.name: RunFiles(store, f"{RUNS_FOLDER}/{run.name}") for run in selected}
+        return [run for run in selected if files[run.name].list_own() or not files[run.name].kept]
+    if unknown:
+        raise unknown[0]
+    return selected
 
 
 @app.command(CONFIRM_RESTART, hidden=True)

@@ -12,15 +12,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.store.storage.files import write_atomic
+from lmray.store.storage.files import keep_if_edited, write_atomic
 from lmray.store.storage.sheets import format_csv
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
 
-ERROR_FILES = ("errors-*.csv", "errors-*.json")
 BYTE_ORDER_MARK = "\ufeff"
 """Without it, Excel does not read a CSV file as UTF-8."""
+logger = get_logger(__name__)
 Value = str | int | float | None
 
 
@@ -93,6 +94,10 @@ def name_table_file(label: str) -> str:
 
 def save_error_table(table: ErrorTable, folder: Path, label: str) -> str:
     """Writes both files of target `label` into a run folder, and returns the name of the CSV file."""
+    # A sheet without its table has stayed when an earlier run of this name was removed.
+    if not (folder / name_table_file(label)).is_file() and (copy := keep_if_edited(folder / name_sheet(label), None)):
+        logger.warning(f"{folder / name_sheet(label)} is written again; the earlier sheet is kept as {copy.name}")
+
     stored = vars(table) | {"rows": [vars(row) for row in table.rows]}
     write_atomic(folder / name_table_file(label), json.dumps(with_format(stored), ensure_ascii=False))
 
@@ -102,10 +107,9 @@ def save_error_table(table: ErrorTable, folder: Path, label: str) -> str:
     return name_sheet(label)
 
 
-def remove_error_tables(folder: Path) -> None:
-    for pattern in ERROR_FILES:
-        for path in folder.glob(pattern):
-            path.unlink()
+def list_label_files(label: str) -> list[str]:
+    """The names of the files that a run may have for target `label`, also one of an earlier release."""
+    return [name_sheet(label), name_table_file(label), f"answers-{label}.jsonl", f"answers-{label}.confidences.json"]
 
 
 def parse_error_table(content: bytes | None, where: str) -> ErrorTable:

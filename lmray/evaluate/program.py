@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import gc
+import os
 import tempfile
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -30,7 +31,7 @@ from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.embedder_targets import needs_head
 from lmray.evaluate.engine import EngineRunner
 from lmray.evaluate.error_ranking import save_target_errors
-from lmray.evaluate.error_table import remove_error_tables
+from lmray.evaluate.error_table import list_label_files
 from lmray.evaluate.evaluator import (
     LOSSES,
     EvalData,
@@ -52,7 +53,6 @@ from lmray.evaluate.prepare import (
 )
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
-from lmray.evaluate.review import archive_review
 from lmray.evaluate.score_digests import hash_scores
 from lmray.evaluate.servers import list_server_targets
 from lmray.evaluate.thumbnails import save_thumbnails
@@ -60,7 +60,7 @@ from lmray.evaluate.versions import make_version_job
 from lmray.inference.engines._native.loading import load_opened_model
 from lmray.job import EvaluateJob, Target
 from lmray.job.choices import log_choices
-from lmray.job.stored import write_stored_job
+from lmray.job.stored import read_stored_job, write_stored_job
 from lmray.models.chat import HEAD_FILE
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.adapters import ResolvedAdapter
@@ -79,8 +79,12 @@ from lmray.store.artifacts.evaluations import Scores
 from lmray.store.metrics.names import SEEN_ROWS
 from lmray.store.metrics.progress_state import with_label
 from lmray.store.run_folder import RunFolder
-from lmray.store.runs.owner import take_over_evaluation
-from lmray.store.runs.storage import FolderRunStorage, open_run_storage
+from lmray.store.runs.archive import archive_files
+from lmray.store.runs.layout import has_its_table
+from lmray.store.runs.listing import RUNS_FOLDER
+from lmray.store.runs.owner import check_not_colleagues_training, take_over_evaluation
+from lmray.store.runs.storage import FolderRunStorage, RunStorage, open_run_storage
+from lmray.store.runs.written import reopen_run
 from lmray.store.storage.files import folder_digests, read_json, sha256_json
 
 Adapters = Sequence[ResolvedAdapter | None]
@@ -91,7 +95,7 @@ logger = get_logger(__name__)
 
 def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation | None = None) -> Result:
     """Evaluate every target, resuming an interrupted attempt. Writes `job.yaml`, `answers-LABEL.jsonl`,
-    `errors-LABEL.*`, `comparison.html` and finally `result.json` to the run folder. An earlier evaluation with a review
+    `errors-LABEL.*`, `comparison.html` and finally `result.json` to the run folder. An earlier evaluation of that name
     is archived.
 
     `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
@@ -116,13 +120,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     if warning := find_length_warning(prepared):
         logger.warning(warning)
     storage = open_run_storage(job)
-    archive_review(storage if storage.folder == ctx.folder else FolderRunStorage(ctx.folder))
-    take_over_evaluation(job, ctx.folder)
-    if RunFolder(ctx.folder).is_finished:
-        clear_result_cache(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
-    for old in (ctx.folder / RunFolder.RESULT, ctx.folder / SUMMARY, *ctx.folder.glob("answers-*.jsonl")):
-        old.unlink(missing_ok=True)
-    remove_error_tables(ctx.folder)
+    _set_aside_earlier(job, storage if storage.folder == ctx.folder else FolderRunStorage(ctx.folder))
     write_stored_job(ctx.folder, job, resumes=False)
     pinned = pin_versions(job, artifact_versions)
     results = _evaluate_targets(pinned, prepared, ctx, ctx.folder)
@@ -186,6 +184,28 @@ def _collect_details(
         groups=grouped.groups,
         group_problems=grouped.group_problems,
     )
+
+
+def _set_aside_earlier(job: EvaluateJob, storage: RunStorage) -> None:
+    """Keeps a finished evaluation of the job's name as `NAME.1`, or removes the outputs of an interrupted attempt."""
+    folder = storage.folder
+    check_not_colleagues_training(job, folder)
+    if RunFolder(folder).is_finished:
+        clear_result_cache(folder)  # without a result, the cache belongs to an interrupted run and is reused
+        if folder.parent.name == RUNS_FOLDER:  # nobody has asked for the evaluations inside a sweep or a federation
+            archive = archive_files(storage)
+            logger.warning(f"the earlier evaluation in run `{folder.name}` is archived as run `{archive.name}`")
+        reopen_run(folder)
+    take_over_evaluation(job, folder)
+
+    labels = [target.label for target in job.targets]
+    with suppress(ArtifactError):  # the corrupt job file is replaced
+        if earlier := read_stored_job(folder):
+            labels += [target.get("label", "") for target in earlier.values.get("targets", ())]
+    for name in (SUMMARY, *(name for label in labels for name in list_label_files(label))):
+        # A sheet without its table is the user's.
+        if has_its_table(name, os.listdir(folder)):
+            (folder / name).unlink(missing_ok=True)
 
 
 def _collect_metrics(prepared: PreparedEvaluation, label: str, result: TargetResult) -> dict[str, float]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import json
 import random
-import shutil
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -25,8 +24,6 @@ from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.result_details import EvaluationDetails
 from lmray.store.metrics.page import render_page
 from lmray.store.run_folder import RunFolder
-from lmray.store.runs.archive import find_free_archive
-from lmray.store.runs.storage import RunStorage
 from lmray.store.storage.files import sha256_json, write_atomic, write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
@@ -132,28 +129,6 @@ def count_votes(run: Path, votes: Path) -> ReviewResult:
     result.setdefault("details", {})["human_review"] = asdict(review)
     RunFolder(run).write_result(result)
     return review
-
-
-def archive_review(storage: RunStorage) -> None:
-    """If the run has a review, copies the run to `NAME.1`, or the first free number, and takes the review out of the
-    run. An evaluation calls this before it replaces the run's completions.
-
-    The run is copied and not renamed, because the evaluation holds locks and open files in the run's folder.
-    """
-    run = storage.folder
-    if not (run / KEY).is_file():
-        return
-
-    archive = find_free_archive(storage)
-    archive.pull()  # discards what a removed archive has left in this machine's mirror of a bucket
-    shutil.copytree(run, archive.folder, ignore=shutil.ignore_patterns(".*"), symlinks=True, dirs_exist_ok=True)
-    archive.push()
-    logger.warning(f"run `{run.name}` has a human review, so its evaluation is kept as run `{archive.folder.name}`")
-
-    if (run / REVIEWS).is_dir():
-        shutil.rmtree(run / REVIEWS)
-    (run / SHEET).unlink(missing_ok=True)
-    (run / KEY).unlink()
 
 
 def has_sheet(run: Path, votes: Path) -> bool:

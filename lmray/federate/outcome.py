@@ -30,6 +30,7 @@ from lmray.result_details import FederationDetails
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.names import ANSWER_SHARES
 from lmray.store.run_folder import RunFolder
+from lmray.store.runs.written import clear_subfolder
 from lmray.store.storage.files import replace_folder, sha256_json
 from lmray.store.storage.store import open_store
 from lmray.train.ending.call import describe_job_call
@@ -72,6 +73,7 @@ def finalize_federation(
         raise LmrayError(f"federation `{job.name}`", f"no round was accepted: {reason}", hint=hint)
     best_adapter = get_round_folder(folder, best_round) / ADAPTER_FOLDER
     adapter = folder / ADAPTER_FOLDER
+    clear_subfolder(adapter)
     replace_folder(best_adapter, adapter)
     save_tokenizer(setup.tokenizer, adapter)
     _describe_call(job).save(adapter)

@@ -67,6 +67,7 @@ from lmray.job.stored import write_stored_job
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import write_owner_if_new
 from lmray.store.runs.storage import open_run_storage
+from lmray.store.runs.written import reopen_run
 from lmray.store.storage.files import read_json, write_atomic, write_json
 from lmray.store.upgrade.formats import with_format
 
@@ -120,7 +121,7 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
     stored = check_federation(job, folder)
     if stored is not None:
         check_same_inputs(job, folder)
-    (folder / RunFolder.RESULT).unlink(missing_ok=True)
+    reopen_run(folder)
     write_owner_if_new(folder)
     write_inputs(folder, identify_inputs(list_federation_inputs(job), job.storage))
     write_stored_job(folder, job)

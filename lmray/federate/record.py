@@ -7,12 +7,14 @@ format), each site's upload and, written last, `round.json`.
 from __future__ import annotations
 
 import json
-import shutil
+import os
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from lmray.store.runs.written import RunFiles
+from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.rounds import upgrade_round
@@ -119,13 +121,10 @@ def write_round(folder: Path, record: RoundRecord) -> None:
     write_json(get_round_folder(folder, record.number) / ROUND_FILE, with_format(asdict(record)))
     needed = {record.number, record.good, record.next_start, *(state.sent for state in record.standing.values())}
     for path in (folder / ROUNDS_FOLDER).iterdir():
-        if int(path.name) in needed:
+        if not path.name.isdigit() or int(path.name) in needed or os.listdir(path) == [ROUND_FILE]:
             continue
-        for old in path.iterdir():
-            if old.is_dir():
-                shutil.rmtree(old)
-            elif old.name != ROUND_FILE:
-                old.unlink()
+        place = f"{ROUNDS_FOLDER}/{path.name}"
+        RunFiles(FileStore(folder.parent), folder.name, place).remove(spared=[f"{place}/{ROUND_FILE}"])
 
 
 def read_rounds(folder: Path) -> tuple[RoundRecord, ...]:

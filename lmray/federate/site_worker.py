@@ -5,7 +5,6 @@ It runs in a Ray actor, or in a Flower client across organizations, and saves it
 
 from __future__ import annotations
 
-import shutil
 import tempfile
 import time
 from collections.abc import Sequence
@@ -29,6 +28,8 @@ from lmray.scheduling.resources.hardware import Machine, freeze_gc
 from lmray.store.metrics.events import read_events
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.storage import open_run_storage
+from lmray.store.runs.written import remove_written
+from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import read_json, sha256_json, write_atomic, write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
@@ -180,5 +181,5 @@ def _remove_old_adapters(folder: Path, keep: Path | None) -> None:
     saved = sorted(path for path in (folder / "left").iterdir() if path.is_dir())
     for path in saved[:-NUM_RETAINED_ADAPTERS]:
         if path != keep:
-            shutil.rmtree(path, ignore_errors=True)
+            remove_written(FileStore(folder.parent), folder.name, f"left/{path.name}")
             path.with_suffix(".json").unlink(missing_ok=True)

@@ -28,6 +28,7 @@ from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.progress_state import EtaEstimator
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.runs.written import reopen_run
 from lmray.store.storage.files import MANIFEST, read_json, sha256_json, write_json
 from lmray.store.storage.store import run_folder
 from lmray.store.upgrade.formats import with_format
@@ -92,7 +93,7 @@ def generate(
     shards.clean_up()
     if isinstance(job, SynthesizeJob):
         keep_edited_rows(job, folder / RunFolder.RESULT)
-    (folder / RunFolder.RESULT).unlink(missing_ok=True)
+    reopen_run(folder)
     write_json(output_folder(job) / OWNER, plan.owner)
     done = shards.find_finished()
     reporter = _ProgressReporter(folder, plan, done, display)

@@ -13,6 +13,7 @@ from lmray.launcher.records import get_record_key, get_record_name, read_records
 from lmray.launcher.resumption import SUBMITTED_ID, ResumeKey, find_successor, get_work
 from lmray.launcher.state import JobRecord
 from lmray.store.runs.listing import RUNS_FOLDER
+from lmray.store.storage.files import TEMPORARY_NAME
 from lmray.store.storage.store import Store, read_all
 from lmray.store.storage.urls import list_unused_urls
 
@@ -165,7 +166,8 @@ def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = 
     files = {key: size for key, size in garbage.files.items() if _get_owner(key) not in spared}
 
     # A job's folder is removed as a whole, unless it has a file that lmray did not write.
-    foreign = {_get_owner(key) for key in store.list(job_files.FOLDER) if key not in files}
+    others = store.list_stamps(job_files.FOLDER).keys() - files.keys()
+    foreign = {_get_owner(key) for key in others if not TEMPORARY_NAME.fullmatch(key.rpartition("/")[2])}
     own_files = [key for key in files if key.startswith(f"{job_files.FOLDER}/")]
 
     # Remove the records of lost jobs first, oldest first. A bucket removes a batch in any order, and without its

@@ -50,6 +50,7 @@ from lmray.store.metrics.page import (
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.changes import join_some
 from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.runs.written import reopen_run
 from lmray.store.storage.files import write_atomic
 
 logger = get_logger(__name__)
@@ -116,7 +117,7 @@ class _Pipeline:
         check_gates(self._job, self._tree, [name for name in self._order if name not in complete])
         write_owner_if_new(self._ctx.folder)
         # Lists and reports would take an earlier result for this attempt's.
-        (self._ctx.folder / RunFolder.RESULT).unlink(missing_ok=True)
+        reopen_run(self._ctx.folder)
         write_stored_job(self._ctx.folder, self._job)
         with ThreadPoolExecutor(self._job.max_concurrent_steps, thread_name_prefix="lmray-step") as threads:
             while self._start_ready_steps(threads):

@@ -5,14 +5,20 @@ A file that only one package reads is named there. `lmray.store.runs.layout` has
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from lmray.store.storage.files import read_json, write_json
+from lmray.store.storage.files import LARGE_BYTES, read_json, sha256_file, write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
+
+UNLISTED_FOLDERS = (".", "checkpoint-", "rejected-", "trials", "sites", "ray-train", "wandb")
+"""Prefixes of the folders that a run's list leaves out. Checkpoints, trials and sites have lists of their own."""
 
 
 @dataclass(frozen=True)
@@ -33,6 +39,8 @@ class RunFolder:
     """The report of an evaluation."""
     RESULT: ClassVar[str] = "result.json"
     """What `lmray run --json` prints. It is written last, and so marks the run as finished."""
+    WRITTEN: ClassVar[str] = "written.json"
+    """Lists the files as they were when the run finished, so that no later command removes or replaces an edit."""
 
     path: Path
 
@@ -41,7 +49,21 @@ class RunFolder:
         return (self.path / self.RESULT).is_file()
 
     def write_result(self, fields: Mapping[str, Any]) -> None:
+        was_finished = self.is_finished
         write_json(self.path / self.RESULT, with_format(fields))
+        if was_finished:  # its other files may have been edited by now
+            self.relist(self.RESULT)
+        else:
+            write_json(self.path / self.WRITTEN, with_format({"files": _describe_files(self.path)}))
+
+    def relist(self, *names: str) -> None:
+        """Updates the entries of the files `names`, which lmray has just written again, if the run has a list."""
+        with suppress(FileNotFoundError, ValueError, TypeError, KeyError):  # without a list, the files' names decide
+            written = json.loads((self.path / self.WRITTEN).read_bytes())
+            for name in names:
+                if (self.path / name).is_file():
+                    written["files"][name] = _describe_file(self.path / name)
+            write_json(self.path / self.WRITTEN, written)
 
     def read_result(self, *, hint: str) -> dict[str, Any]:
         """Returns the fields of the finished run's result.
@@ -51,3 +73,22 @@ class RunFolder:
         """
         path = self.path / self.RESULT
         return upgrade_record(read_json(path, hint=hint), str(path))
+
+
+def _describe_files(folder: Path) -> dict[str, dict[str, Any]]:
+    files = {}
+    for parent, folders, names in os.walk(folder):
+        folders[:] = [name for name in folders if not name.startswith(UNLISTED_FOLDERS)]
+        for path in (Path(parent, name) for name in names):
+            with suppress(FileNotFoundError, PermissionError):  # a file that is not listed is never removed
+                if path.is_file() and not path.name.startswith(".") and path.name.isprintable():
+                    files[path.relative_to(folder).as_posix()] = _describe_file(path)
+    return dict(sorted(files.items()))
+
+
+def _describe_file(path: Path) -> dict[str, Any]:
+    """Weights are known by their size and time, since reading them would take minutes."""
+    status = path.stat()
+    if path.suffix in (".safetensors", ".gguf") or status.st_size > LARGE_BYTES:
+        return {"bytes": status.st_size, "time_ns": status.st_mtime_ns}
+    return {"bytes": status.st_size, "sha256": sha256_file(path)}

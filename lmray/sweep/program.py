@@ -38,6 +38,7 @@ from lmray.store.metrics.progress_state import EtaEstimator, ProgressState
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import write_owner_if_new
 from lmray.store.runs.storage import open_run_storage
+from lmray.store.runs.written import reopen_run
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import open_store
 from lmray.sweep.answer import WARNING
@@ -133,7 +134,7 @@ def run_sweep(
     needs_trials = pick_needs_trials or not _has_finished_with_same(job, folder, SEARCH_FIELDS)
 
     # Remove the old result first. After a kill, an old result beside the new job file would mark the job as finished.
-    (folder / RunFolder.RESULT).unlink(missing_ok=True)
+    reopen_run(folder)
     write_owner_if_new(folder)
     record_sweep_inputs(job, folder)
     write_stored_job(folder, job)

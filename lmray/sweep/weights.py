@@ -8,7 +8,6 @@ again as `ID-seed00`, its repeat with the same seed, so that its record and the 
 from __future__ import annotations
 
 import math
-import shutil
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -21,10 +20,12 @@ from lmray.launcher.removal.references import References, refuse_if_referenced
 from lmray.models.registration import NOT_COMPARED, PROBE_FILE, Candidate, Verification, verify_model
 from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes
 from lmray.store.artifacts.artifact import BucketFolder
+from lmray.store.runs.archive import archive_runs
 from lmray.store.runs.checkpoints import REJECTED_PREFIX, clean_up
 from lmray.store.runs.storage import make_run_storage, open_run_storage
+from lmray.store.runs.written import remove_written
 from lmray.store.storage.file_store import FileStore
-from lmray.store.storage.files import MANIFEST, read_json, write_json
+from lmray.store.storage.files import read_json, write_json
 from lmray.store.storage.store import Store, open_store
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_list
@@ -231,8 +232,9 @@ class WeightRemover:
         self._applied.pop(name, None)
         if not read_trial(folder).is_open or (folder / REMOVED_FILE).is_file():
             self._check_unneeded(self._trials.get_place(name), References(self._reader, ignored=[self._job.name]))
-            self._store.remove(f"{self._trials.get_place(name)}/")
-            shutil.rmtree(folder, ignore_errors=True)
+            if not remove_written(self._store, self._trials.get_place(name)):
+                with archive_runs([self._trials.get_storage(name)]):  # the new training would replace what has stayed
+                    pass
 
     def _read_runs(self, pattern: str) -> list[Trial]:
         return [read_trial(path.parent) for path in sorted(self._folder.glob(f"trials/{pattern}/{TRIAL_FILE}"))]
@@ -271,11 +273,5 @@ class WeightRemover:
             self._remove_folders(run, [name])
 
     def _remove_folders(self, run: Trial, names: Sequence[str]) -> None:
-        place = self._trials.get_place(run.id)
-        folder = self._folder / "trials" / run.id
         for name in names:
-            # Without its manifest, a folder that a bucket has removed in part counts as incomplete.
-            if not self._trials.get_storage(run.id).is_shared:
-                self._store.remove(f"{place}/{name}/{MANIFEST}")
-            self._store.remove(f"{place}/{name}/")
-            shutil.rmtree(folder / name, ignore_errors=True)
+            remove_written(self._store, self._trials.get_place(run.id), name)

@@ -26,7 +26,7 @@ from lmray.inference.protocol.failures import RequestError
 from lmray.launcher import job_files
 from lmray.scheduling.queue import WAIT_PREFIX
 from lmray.store.artifacts.stages import decode_document
-from lmray.store.runs.listing import RUNS_FOLDER
+from lmray.store.runs.listing import RUNS_FOLDER, remove_run_files
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import Store, open_store
 from lmray.store.upgrade.formats import split_format, with_format
@@ -118,6 +118,9 @@ class QueuedRecord(Record):
     def remove_leftovers(self, store: Store, endpoint: str, *, keep: Collection[str] = ()) -> None:
         """Removes them but for those in `keep`, with this machine's copies of a bucket's. The work must have ended."""
         keys = [key for key in self.list_leftovers(store, endpoint) if key not in keep]
+        if (run := f"{RUNS_FOLDER}/{self.run_name}/") in keys:
+            keys.remove(run)
+            remove_run_files(store, self.run_name)
         store.remove(*keys)
         for key in keys:
             if key.endswith("/"):

@@ -42,6 +42,7 @@ from lmray.models.precision import allow_tf32
 from lmray.scheduling.resources.hardware import Machine, limit_onednn_cache
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.runs.written import unlist_files
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import open_store, run_folder
 from lmray.store.upgrade.formats import with_format
@@ -677,6 +678,7 @@ def _reopen_run(job: TrainJob, plan: TrainPlan, folder: Path) -> None:
     """Makes the finished run in `folder` unfinished, for another ending, and keeps what only its result knows."""
     record = read_training_record(job, plan, folder)
     assert record is not None
+    unlist_files(folder)
     record.save(folder)
 
     reopen_trackers(folder)

@@ -181,6 +181,21 @@ def test_version_promoted_during_removal_is_retained(kept, keep, monkeypatch):
     kept.verify(version)
 
 
+def test_version_that_a_run_names_during_removal_is_retained(kept, keep, monkeypatch):
+    version = keep("first")
+    found = plan_removal(kept, ["calls"])
+    copy = type(kept.store).copy
+
+    def late(store, key, target):
+        store.put("runs/next/job.yaml", f"model: {{source: 'artifact:{version.ref}'}}".encode())
+        copy(store, key, target)
+
+    monkeypatch.setattr(type(kept.store), "copy", late)
+    with pytest.raises(ArtifactError, match="lmray runs remove next"):
+        remove(kept, found)
+    kept.verify(kept.find("calls"))
+
+
 def test_version_removed_during_promotion_leaves_stage_unchanged(kept, keep, monkeypatch):
     first, second = keep("first"), keep("second")
     kept.promote(first.ref, "production")

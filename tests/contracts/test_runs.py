@@ -61,11 +61,11 @@ def test_unknown_run_lists_existing_runs(store):
 def test_remove_deletes_hidden_files_and_local_mirror(store):
     for name in ("one", "one.1"):
         write(store, name, job={})
-    store.put("runs/one/.hidden", b"")
+    store.put("runs/one/.driver-1", b"")
     home = make_run_storage(store, "runs/one")
     home.folder.mkdir(parents=True, exist_ok=True)
     remove_run(store, "one")
-    assert list_run_names(store) == ["one.1"] and store.get("runs/one/.hidden") is None
+    assert list_run_names(store) == ["one.1"] and store.get("runs/one/.driver-1") is None
     assert not home.folder.exists()
 
 

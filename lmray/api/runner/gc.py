@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
 from lmray.launcher.gc import JobGarbage, choose_submissions, list_needed, plan_job_removal, remove_jobs
+from lmray.launcher.removal.leftovers import Leftovers, find_leftovers, remove_leftovers
 from lmray.launcher.removal.reader import StoreReader, explain_read_errors
 from lmray.launcher.removal.references import References
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.audit.log import record
 from lmray.store.runs.listing import RUNS_FOLDER, is_running
+from lmray.store.runs.written import RunFiles, warn_of_kept
 from lmray.store.storage import snapshots
 from lmray.store.storage.cache_gc import (
     HUB_MODELS,
@@ -25,6 +27,7 @@ from lmray.store.storage.cache_gc import (
     survey_cache,
 )
 from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.files import sha256_file
 from lmray.store.storage.store import Store
 from lmray.teams.gc import list_ids_in_use, list_watched_submissions
 
@@ -70,6 +73,7 @@ class GarbageCollection:
         self._reader = StoreReader(store)
         references = References(self._reader)
         self._versions = list(references.versions.values())
+        self._leftovers = find_leftovers(store, references, self._sizes)
         needed_jobs = references.list_needed_jobs()
         team_ids = list_ids_in_use(store, self._sizes)
         active_ids = {id for id, ended in ended_at.items() if ended is None}  # also if a record could not be written
@@ -92,11 +96,12 @@ class GarbageCollection:
             "store": {"location": self._store.location, "kinds": _describe_store(self._versions, self._sizes)},
             "caches": [_describe_cache(cache) for cache in self._caches.values()],
             "has_cluster": self._cluster is not None,
-            "garbage": _describe_garbage(self._jobs, self._submissions, entries, self._snapshots),
+            "garbage": _describe_garbage(self._jobs, self._submissions, entries, self._snapshots, self._leftovers),
         }
 
     def remove(self) -> dict[str, dict[str, int]]:
         """Removes the garbage that has not come into use since the plan, and describes what was removed."""
+        leftovers = remove_leftovers(self._reader, self._leftovers)
         references = References(self._reader)
         needed_jobs = references.list_needed_jobs()
         unused = {key: size for key, size in self._choose_snapshots(references).items() if key in self._snapshots}
@@ -114,7 +119,7 @@ class GarbageCollection:
             submissions = self._cluster.remove_submissions(ids, before=self._before)
             entries = self._cluster.remove_cache_entries(self._entries)
 
-        removed = _describe_garbage(jobs, submissions, entries, unused)
+        removed = _describe_garbage(jobs, submissions, entries, unused, leftovers)
         if jobs.files or jobs.inputs or submissions or unused:
             record(self._store, "store.gc", self._store.location, removed=removed)
         return removed
@@ -142,9 +147,19 @@ class GarbageCollection:
         if is_running(self._store, run):
             return True
 
-        # A result names the folders of the mirror, so that is where an adapter may have its base.
+        # A result names the folders of the mirror, so that is where its user edits a sheet,
         folder = f"{RUNS_FOLDER}/{run}"
+        mirrored = RunFiles(FileStore(self._store.root), folder, is_mirror=True).kept
+        if unsaved := [path for path in mirrored if not self._is_in_bucket(f"{folder}/{path}")]:
+            warn_of_kept(str(self._store.root / folder), unsaved)
+            return True
+
+        # and where an adapter may have its base.
         return bool(references.list_for_folder(folder, self._store.list(folder)))
+
+    def _is_in_bucket(self, key: str) -> bool:
+        path = self._store.root / key
+        return not path.is_file() or self._store.digest(key) == sha256_file(path)
 
 
 def _measure_store(store: Store) -> dict[str, int]:
@@ -172,7 +187,11 @@ def _measure_store(store: Store) -> dict[str, int]:
 
 
 def _describe_garbage(
-    jobs: JobGarbage, submissions: Sequence[str], entries: Sequence[CacheEntry], snapshot_files: Mapping[str, int]
+    jobs: JobGarbage,
+    submissions: Sequence[str],
+    entries: Sequence[CacheEntry],
+    snapshot_files: Mapping[str, int],
+    leftovers: Leftovers,
 ) -> dict[str, dict[str, int]]:
     garbage = {
         "jobs": {"count": len(jobs.records), "bytes": sum(jobs.files.values())},
@@ -183,6 +202,8 @@ def _describe_garbage(
     if snapshot_files:
         folders = {PurePosixPath(key).parent for key in snapshot_files}
         garbage["snapshots"] = {"count": len(folders), "bytes": sum(snapshot_files.values())}
+    if sizes := leftovers.list_sizes():
+        garbage["leftovers"] = {"count": len(sizes), "bytes": sum(sizes)}
     return garbage
 
 

@@ -7,9 +7,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lmray.common.logs import get_logger
+from lmray.config import dump
 from lmray.errors import RunChangedError, RunConflictError
 from lmray.job import BatchJob, FederateJob, Job, PipelineJob
 from lmray.job_kinds import JOB_KINDS
+from lmray.launcher.removal.run_files import check_none_marked, has_remains
 from lmray.launcher.removal.runs import check_archivable, list_dependents
 from lmray.launcher.retraining import check_retrainable
 from lmray.launcher.state import Archived
@@ -22,6 +24,20 @@ from lmray.store.runs.storage import RunStorage, open_run_storage
 from lmray.store.storage.store import open_store
 
 logger = get_logger(__name__)
+
+
+def make_way(job: Job) -> None:
+    """Archives the user's files that the removal of an earlier run has left where `job` would write.
+
+    Raises:
+        RunInUseError: The job's run, or a run that the job reads from, is being removed.
+    """
+    store = open_store(job.storage)
+    check_none_marked(store, job.name, dump(job))
+    if has_remains(store, job.name):
+        with archive_runs([open_run_storage(job)]) as archived:
+            for folder, archive in archived.items():
+                logger.warning(f"the files that stayed when run `{folder.name}` was removed are now in {archive}")
 
 
 def plan_next_version(job: Job, change: RunChangedError) -> list[str]:

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 
-from lmray.api.runner.restart import plan_next_version, restart_runs
+from lmray.api.runner.restart import make_way, plan_next_version, restart_runs
 from lmray.api.runner.select import load_launcher, open_data_pool
 from lmray.common.logs import get_logger
 from lmray.context import Result
@@ -84,6 +84,8 @@ def run(
             reload_job = reload_job or (lambda: job)
             result = launch(job, reload_job=reload_job)
         else:
+            make_way(job)
+
             # A launcher compares the job with its run before it writes anything. The second pass follows the `except`,
             # in which the traceback would keep the prepared data in memory.
             while True:

@@ -1,32 +1,37 @@
 """Removes versions of artifacts that nothing needs, and files that no version lists.
 
-A version's record is removed before its files, so a kill leaves orphaned files, never a version without its files.
+A removal first sets a version's record aside as `ID.marked`, so that nothing new can find the version. It then checks
+again that nothing needs the version, renames the record to `ID.removed`, deletes the files, and deletes that record
+last. So a kill never leaves a version without its files, and the same command or `lmray gc` finishes the removal.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from lmray.errors import ArtifactError
 from lmray.launcher.removal.reader import StoreReader
-from lmray.launcher.removal.references import Reference, References, refuse_if_referenced
+from lmray.launcher.removal.references import MARKED, REMOVED, Reference, References, refuse_if_referenced
 from lmray.store.artifacts.artifact import OBJECTS, Artifact, ArtifactRef, Artifacts, record_key
 from lmray.store.artifacts.changes import announce_change
 from lmray.store.artifacts.fingerprints import get_fingerprints_key
 from lmray.store.artifacts.gc_guard import removal_lock
-from lmray.store.artifacts.stages import encode_document
 from lmray.store.artifacts.verdicts import verdicts_key
 from lmray.store.audit.log import record
-from lmray.store.storage.files import ABANDONED_AFTER_S
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.files import ABANDONED_AFTER_S, TEMPORARY_NAME
 from lmray.store.storage.store import Store
 from lmray.store.upgrade.registry import SIDE_FOLDERS
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _HISTORY_FOLDERS = "|".join(("evaluations", "verdicts", *SIDE_FOLDERS))
-_HISTORY_FILE = re.compile(rf"(stages|registrations)\.json|({_HISTORY_FOLDERS})/[^/]+\.json|fingerprints/[^/]+\.bin")
+_HISTORY_FILE = re.compile(
+    rf"(stages|registrations)\.json|({_HISTORY_FOLDERS})/[^/]+\.json|fingerprints/[^/]+\.bin|(.+/)?\.[^/]+\.json\.lock"
+)
 """Matches the files that lmray keeps in an artifact's folder beside the versions."""
 
 
@@ -77,23 +82,39 @@ def _plan(
     ignored_runs: Collection[str],
     *,
     by_name: Collection[str],
+    checks_marked: bool = False,
 ) -> Removal:
     references = References(reader, ignored=ignored_runs)
     versions = references.versions
     if not refs:
         return Removal((), _find_orphans(registry.store, references), reader=reader)
 
+    known = versions | references.removed
     requested: dict[str, Artifact] = {}
     explicit = set[str]()
+    unknown = []
     for ref in map(ArtifactRef.parse, refs):
         if ref.at:
-            matches = [versions.get(str(ref)) or registry.find(ref)]
-            explicit.add(matches[0].ref)
+            matches = [version for version in known.values() if f"{version.name}@{version.id}".startswith(str(ref))]
         else:
-            matches = [version for version in versions.values() if version.name == ref.name] or [registry.find(ref)]
+            matches = [version for version in known.values() if version.name == ref.name]
+        if not matches or (ref.at and (len(matches) > 1 or len(ref.at) < 8)):
+            try:
+                matches = [registry.find(ref)]
+            except ArtifactError as error:
+                unknown.append(error)
+                continue
         requested |= {version.ref: version for version in matches}
+        if ref.at:
+            explicit.add(matches[0].ref)
 
-    retained = _find_retained(references, requested, explicit.difference(by_name))
+    # An interrupted command may have finished with some of the versions that it names.
+    if unknown and requested.keys().isdisjoint(references.marked | references.removed):
+        raise unknown[0]
+
+    # What needs a marked version is found by `remove`, which then puts the version's record back.
+    exempt = references.removed.keys() | (() if checks_marked else references.marked.keys())
+    retained = _find_retained(references, requested, explicit.difference(by_name), exempt)
     removable = {ref: version for ref, version in requested.items() if ref not in retained}
     for ref in retained:
         if ref in explicit or not removable:
@@ -123,33 +144,78 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
     reader = removal.reader or StoreReader(store)
     with removal_lock(store) as renew:
         refs = [artifact.ref for artifact in removal.versions]
-        current = _plan(registry, reader, refs, removal.ignored_runs, by_name=removal.by_name)
+        replan = partial(_plan, registry, reader, refs, removal.ignored_runs, by_name=removal.by_name)
+        current = replan()
         renew()
-        _remove_records(reader, current.versions)
-        for artifact in current.versions:
-            store.remove(verdicts_key(artifact), get_fingerprints_key(artifact))
-            record(store, "artifact.remove", artifact.ref, actor=registry.actor)
-            renew()
+        if current.versions:
+            current = _mark_and_check(store, current.versions, partial(replan, checks_marked=True))
 
-        names = {artifact.name for artifact in current.versions}
-        for name in names:
-            _remove_history_if_empty(store, name)
-        announce_change(store, *names)
+        # A version that returns after a kill must still have the versions that it derives from.
+        for version in sorted(current.versions, key=lambda version: -version.created):
+            if store.stamp(_get_key(version, MARKED)) is not None:
+                store.copy(_get_key(version, MARKED), _get_key(version, REMOVED))
+                store.remove(_get_key(version, MARKED))
+            renew()
 
         keys = list(current.files)
         for start in range(0, len(keys), 100):
             renew()
             store.remove(*keys[start : start + 100])
+
+        for version in current.versions:
+            store.remove(verdicts_key(version), get_fingerprints_key(version))
+            record(store, "artifact.remove", version.ref, actor=registry.actor)
+            renew()
+
+        names = {version.name for version in current.versions}
+        for name in names:
+            _remove_history_if_empty(store, name)
+        announce_change(store, *names)
+        store.remove(*(_get_key(version, REMOVED) for version in current.versions))
+        if isinstance(store, FileStore):
+            for name in names:
+                _remove_folder_if_empty(store, name)
     return current
 
 
+def _get_key(version: Artifact, suffix: str) -> str:
+    return f"artifacts/{version.name}/{version.id}.{suffix}"
+
+
+def _mark_and_check(store: Store, versions: Sequence[Artifact], check: Callable[[], Removal]) -> Removal:
+    """Sets the records of `versions` aside, and returns what `check` then returns.
+
+    Jobs, promotions and endpoints do not take the removal lock, so one of them may have found a version just before.
+    The records are put back if `check` refuses a version, or cannot read the store.
+    """
+    try:
+        for version in versions:
+            key = record_key(version.name, version.id)
+            if store.stamp(key) is not None:
+                store.remove(_get_key(version, REMOVED))  # of an earlier version with the same content
+                store.copy(key, _get_key(version, MARKED))
+                store.remove(key)
+        return check()
+    except BaseException as error:
+        for version in versions:
+            marked = _get_key(version, MARKED)
+            if store.stamp(marked) is not None and store.stamp(_get_key(version, REMOVED)) is None:
+                store.copy(marked, record_key(version.name, version.id))
+                store.remove(marked)
+        announce_change(store, *{version.name for version in versions})
+        if isinstance(error, ArtifactError) and error.found.startswith("cannot be removed: "):
+            reason = error.found.removeprefix("cannot be removed: ")
+            error.found = f"was promoted or came into use during the removal, and is retained: {reason}"
+        raise
+
+
 def _find_retained(
-    references: References, requested: Mapping[str, Artifact], explicit: Collection[str]
+    references: References, requested: Mapping[str, Artifact], explicit: Collection[str], exempt: Collection[str]
 ) -> dict[str, list[Reference]]:
     """Returns the `requested` versions that must stay, each with the references that keep it.
 
     A reference from a version that is itself being removed does not count. A possible rollback does not keep a version
-    in `explicit`, which the user has named.
+    in `explicit`, which the user has named. The versions in `exempt` are never retained.
     """
     retained: dict[str, list[Reference]] = {}
 
@@ -163,7 +229,7 @@ def _find_retained(
         found = {}
         for ref, version in requested.items():
             holders = [reference for reference in references.list_for_version(version) if counts(ref, reference)]
-            if holders and ref not in retained:
+            if holders and ref not in retained and ref not in exempt:
                 found[ref] = holders
         if not found:
             return retained
@@ -198,27 +264,6 @@ def _find_orphans(store: Store, references: References) -> dict[str, int]:
     return orphans
 
 
-def _remove_records(reader: StoreReader, versions: Sequence[Artifact]) -> None:
-    """Removes the records of `versions`, and restores them all if a version turns out to be needed.
-
-    Promotions and endpoints do not take the removal lock, so stages and leases are read again afterwards. The records
-    are also restored if that read fails.
-    """
-    store = reader.store
-    try:
-        store.remove(*(record_key(version.name, version.id) for version in versions))
-        references = References(reader)
-        for version in versions:
-            if any(reference.kind != "rollback" for reference in references.list_deployments(version)):
-                found = "was promoted during the removal, or an endpoint began to serve it, and is retained"
-                raise ArtifactError(f"artifact `{version.ref}`", found)
-    except BaseException:
-        for version in versions:
-            store.put(record_key(version.name, version.id), encode_document(version.to_record()))
-        announce_change(store, *{version.name for version in versions})
-        raise
-
-
 def _remove_history_if_empty(store: Store, name: str) -> None:
     """Removes the stage log and the evaluations of an artifact that has no version left. Other files stay."""
     folder = f"artifacts/{name}/"
@@ -226,9 +271,20 @@ def _remove_history_if_empty(store: Store, name: str) -> None:
     if any(file.endswith((".json", ".damaged")) for file in versions):
         return
 
-    keys = store.list(folder)
-    history = [key for key in keys if _HISTORY_FILE.fullmatch(key.removeprefix(folder))]
-    if len(history) == len(keys):
-        store.remove(folder)
-    else:
-        store.remove(*history)
+    if any(name.endswith(f".{MARKED}") for name in store.scan(folder[:-1]).stamps):
+        return
+
+    keys = store.list_stamps(folder[:-1])
+    store.remove(*sorted(key for key in keys if _is_history(key.removeprefix(folder))))
+
+
+def _is_history(path: str) -> bool:
+    return bool(_HISTORY_FILE.fullmatch(path) or TEMPORARY_NAME.fullmatch(path.rpartition("/")[2]))
+
+
+def _remove_folder_if_empty(store: FileStore, name: str) -> None:
+    folder = f"artifacts/{name}"
+    if (store.root / folder).is_symlink() and not store.list(folder):
+        store.remove(f"{folder}/")
+    elif not store.list(f"{folder}/versions") and not any(store.root.glob(f"{folder}/*.{MARKED}")):
+        store.remove_empty_folders(folder)

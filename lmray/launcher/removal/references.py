@@ -25,10 +25,11 @@ from lmray.launcher.gc import list_needed
 from lmray.launcher.removal.reader import Stamp, StoreReader, explain_read_errors
 from lmray.launcher.state import JobRecord
 from lmray.store.artifacts import leases
-from lmray.store.artifacts.artifact import Artifact, decode_version, name_unquantized
+from lmray.store.artifacts.artifact import Artifact, decode_version, name_unquantized, record_key
 from lmray.store.artifacts.registrations import decode_registrations, registrations_key
 from lmray.store.artifacts.stages import STAGES, StageLog, list_earlier_versions
 from lmray.store.run_folder import RunFolder
+from lmray.store.runs.layout import TOMBSTONE
 from lmray.store.runs.listing import RUNS_FOLDER, parse_file
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.snapshots import find_snapshots
@@ -37,7 +38,11 @@ REFERENCING_FILES = (RunFolder.RESULT, RunFolder.PLAN, RunFolder.JOB)
 """Files of a run that may reference artifacts."""
 STEPS = "/steps/"
 """Subfolder of a pipeline run with its step records, which may reference artifacts too."""
+MARKED = "marked"
+REMOVED = "removed"
+"""With MARKED, the suffixes of `artifacts/NAME/ID.SUFFIX`, where a version's record lies during its removal."""
 
+_SET_ASIDE_KEY = re.compile(rf"artifacts/(?P<name>[^/]+)/(?P<id>[0-9a-f]{{64}})\.(?P<suffix>{MARKED}|{REMOVED})")
 _VERSION_KEY = re.compile(r"artifacts/[^/]+/versions/[0-9a-f]{64}\.json")
 _JOB_KEY = re.compile(rf"{records.FOLDER}/\d{{8}}T\d{{12}}-[^/]*\.json")
 _LEASE_KEY = re.compile(rf"{leases.FOLDER}/[^/]+/[^/]+\.json")
@@ -118,6 +123,10 @@ class References:
         is a key below `runs/`, or an absolute path."""
         return [reference for reference, document in self._open_work if self._names_folder(document, folder)]
 
+    def list_runs_named(self, document: object) -> set[str]:
+        """The names of the runs into which the paths of the parsed `document` may lead."""
+        return {path.split("/")[1] for path in self._find_run_paths(document)}
+
     def _names_folder(self, document: object, folder: str) -> bool:
         if not os.path.isabs(folder):
             return any(_is_within(path, folder) for path in self._find_run_paths(document))
@@ -163,15 +172,38 @@ class References:
 
     @cached_property
     def versions(self) -> dict[str, Artifact]:
-        """All versions by their `ref`, oldest first."""
-        keys = [key for key in self._registry_keys if _VERSION_KEY.fullmatch(key)]
-        versions = []
+        """All versions by their `ref`, oldest first. The `marked` versions are among them, since they may return."""
+        versions = self.marked | self._read_versions(
+            {key: key for key in self._registry_keys if _VERSION_KEY.fullmatch(key)}
+        )
+        return dict(sorted(versions.items(), key=lambda item: item[1].created))
+
+    @cached_property
+    def marked(self) -> dict[str, Artifact]:
+        """The versions whose records a removal has set aside, until it has checked again that nothing needs them."""
+        return {ref: version for ref, version in self._read_set_aside(MARKED).items() if ref not in self.removed}
+
+    @cached_property
+    def removed(self) -> dict[str, Artifact]:
+        """The versions whose files a removal has begun to delete."""
+        return self._read_set_aside(REMOVED)
+
+    def _read_set_aside(self, suffix: str) -> dict[str, Artifact]:
+        """A version that has its record, because it was registered again, is left out."""
+        matches = filter(None, map(_SET_ASIDE_KEY.fullmatch, self._registry_keys))
+        keys = {match[0]: record_key(match["name"], match["id"]) for match in matches if match["suffix"] == suffix}
+        return self._read_versions({key: record for key, record in keys.items() if record not in self._registry_keys})
+
+    def _read_versions(self, keys: Mapping[str, str]) -> dict[str, Artifact]:
+        """`keys` maps the key of each record to the key that the record has while its version is registered."""
+        versions = {}
         for key, content in self._reader.read_listed(keys).items():
             try:
-                versions.append(decode_version(self._store, key, content))
+                version = decode_version(self._store, keys[key], content)
             except ArtifactError:
                 self._reader.refuse(key, content)
-        return {version.ref: version for version in sorted(versions, key=lambda version: version.created)}
+            versions[version.ref] = version
+        return versions
 
     @cached_property
     def jobs(self) -> list[JobRecord]:
@@ -249,7 +281,10 @@ class References:
 
     @cached_property
     def _run_stamps(self) -> Mapping[str, Stamp]:
-        return self._reader.list(RUNS_FOLDER, skipped=self._ignored)
+        """Leaves out the runs that were removed, and have only files that their user has edited."""
+        stamps = self._reader.list(RUNS_FOLDER, skipped=self._ignored)
+        removed = {key.split("/")[1] for key in stamps if key.split("/")[2:] == [TOMBSTONE]}
+        return {key: stamp for key, stamp in stamps.items() if key.split("/")[1] not in removed}
 
     @cached_property
     def _open_work(self) -> list[tuple[Reference, object]]:

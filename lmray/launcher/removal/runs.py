@@ -12,11 +12,13 @@ from lmray.launcher.removal.reader import StoreReader, explain_read_errors
 from lmray.launcher.removal.references import Reference, References, has_full_model, refuse_if_referenced
 from lmray.launcher.state import JobRecord
 from lmray.store.run_folder import RunFolder
+from lmray.store.runs.layout import REMOVAL_MARK
 from lmray.store.runs.listing import LOCKS, RUNS_FOLDER
 from lmray.store.storage.store import Store
 
 RUN_FILES = (
     *LOCKS,
+    REMOVAL_MARK,
     RunFolder.JOB,
     RunFolder.PLAN,
     RunFolder.RESULT,

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
 from lmray.errors import RunConflictError
+from lmray.store.run_folder import RunFolder
+from lmray.store.runs.mirror import OWNER, PROGRESS
 from lmray.store.runs.storage import FolderRunStorage, RunStorage
+from lmray.store.runs.written import RunFiles
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.files import STOP_FILE, make_temporary_path, move_folder, remove_tree
 
 RESTART_HINT = "`--restart` archives the earlier run and starts from scratch; or give the job another `name`"
 
@@ -40,6 +46,34 @@ def archive_runs(
         if moved and len(untouched) == len(moved):
             on_undone()
         raise
+
+
+def archive_files(storage: RunStorage) -> Path:
+    """Moves a finished run's files to `NAME.1`, or the first free number, and returns that folder. Edited files move
+    too, and the files that the user has added stay.
+
+    The folder is not renamed, because the caller holds locks and open files there.
+    """
+    run = storage.folder
+    files = RunFiles(FileStore(run.parent), run.name, is_mirror=True)
+    paths = [path for path in files.list_own() + files.list_edited() if not path.startswith(".") and path != STOP_FILE]
+
+    archive = find_free_archive(storage)
+    staging = make_temporary_path(archive.folder)
+    try:
+        for path in paths:
+            (staging / path).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(run / path, staging / path, follow_symlinks=False)
+        move_folder(staging, archive.folder)  # it replaces what a removed archive has left in a bucket's mirror
+    finally:
+        remove_tree(staging)
+    archive.push()
+
+    # The caller replaces the files that stay. Until the result is gone, another attempt would archive them again.
+    for path in sorted(paths, key=lambda path: path != RunFolder.RESULT):
+        if path not in (RunFolder.JOB, OWNER, PROGRESS):
+            (run / path).unlink(missing_ok=True)
+    return archive.folder
 
 
 def find_free_archive(storage: RunStorage) -> RunStorage:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 from filelock import FileLock
 
@@ -22,13 +23,16 @@ from lmray.store.runs.checkpoints import (
     MAX_CHECKPOINTS,
     REJECTED_PREFIX,
     checkpoint_name,
+    is_checkpoint_name,
     is_part_manifest,
     merge_manifests,
     part_manifest_name,
     select_latest_valid,
 )
 from lmray.store.runs.mirror import Bucket
+from lmray.store.runs.written import remove_written
 from lmray.store.storage.files import MANIFEST, sha256_file, sha256_json, write_atomic
+from lmray.store.storage.store import Store
 
 LOCK = ".checkpoints.lock"
 FILE_LOCKS = ".fetching"
@@ -190,7 +194,7 @@ class BucketCheckpoints:
             return
         retained = committed[-MAX_CHECKPOINTS:]
         names = {*self._list_names(), *(path.name for path in self._folder.glob("checkpoint-*"))}
-        for name in names:
+        for name in filter(is_checkpoint_name, names):
             if name < committed[-1] and name not in retained:
                 self._remove(name)
         for name in self._list_names(REJECTED_PREFIX):
@@ -198,7 +202,8 @@ class BucketCheckpoints:
                 self._remove(name)
 
     def _list_names(self, prefix: str = "") -> set[str]:
-        return {name for name in self._store.folders(self._prefix) if name.startswith(f"{prefix}checkpoint-")}
+        names = filter(is_checkpoint_name, self._store.folders(self._prefix))
+        return {name for name in names if name.startswith(f"{prefix}checkpoint-")}
 
     def _list_committed(self) -> list[str]:
         """Checkpoints that have a manifest, oldest first."""
@@ -206,15 +211,16 @@ class BucketCheckpoints:
 
     def reject(self, name: str) -> None:
         """Renames a corrupt checkpoint to `rejected-NAME`."""
-        for key in self._store.list_all(self._key(name, "")):
+        for key in sorted(self._store.list_all(self._key(name, "")), key=lambda key: key.endswith(MANIFEST)):
             self._store.copy(key, key.replace(f"/{name}/", f"/{REJECTED_PREFIX}{name}/", 1))
-        self._remove(name)
 
-    def _remove(self, name: str) -> None:
-        """Removes the manifest first, so that an interrupted removal does not leave a checkpoint."""
+        # The manifest goes first, so that an interrupted removal does not leave a checkpoint.
         self._store.remove(self._key(name, MANIFEST))
         self._store.remove(self._key(name, ""))
         shutil.rmtree(self._folder / name, ignore_errors=True)
+
+    def _remove(self, name: str) -> None:
+        remove_written(cast("Store", self._store), self._prefix, name)
 
     def _key(self, name: str, file: str) -> str:
         return f"{self._prefix}/{name}/{file}"

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from lmray.errors import CapacityError
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.bucket_checkpoints import BucketCheckpoints
 from lmray.store.runs.lease import Lease, LeaseRenewer
 from lmray.store.runs.mirror import Bucket, RunMirror
-from lmray.store.storage.files import STOP_FILE, WRITER_LOCK, write_lock
+from lmray.store.storage.files import MANIFEST, STOP_FILE, WRITER_LOCK, is_locked, write_lock
 from lmray.store.storage.retry import Retry, transient_reason
 
 SYNC_INTERVAL_S = 3.0
@@ -59,7 +59,9 @@ class BucketRunStorage:
         other = self.sibling(name)
 
         def copy() -> None:
-            for key in self._store.list_all(f"{self._prefix}/"):  # a sharded checkpoint has a `.metadata`
+            keys = self._store.list_all(f"{self._prefix}/")  # a sharded checkpoint has a `.metadata`
+            # A file that is newer than its list would count as changed.
+            for key in sorted(keys, key=lambda key: (key.endswith(RunFolder.WRITTEN), key.endswith(MANIFEST))):
                 if not key.endswith(".lock"):
                     self._store.copy(key, f"{other._prefix}{key.removeprefix(self._prefix)}")
             self._store.remove(f"{self._prefix}/")
@@ -241,10 +243,4 @@ class _PeriodicSync:
 
 def _is_locked(folder: Path) -> bool:
     """True if a process on this machine holds a write lock on `folder`."""
-    for name in (".lock", WRITER_LOCK):
-        try:
-            with write_lock(folder, lock_name=name):
-                pass
-        except CapacityError:
-            return True
-    return False
+    return any(is_locked(folder / name) for name in (".lock", WRITER_LOCK))

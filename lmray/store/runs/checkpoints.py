@@ -17,10 +17,17 @@ from pathlib import Path
 
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.errors import ArtifactError, CheckpointError
+from lmray.store.runs.layout import CHECKPOINT
+from lmray.store.runs.written import RunFiles, clear_subfolder, remove_subfolder
+from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import (
     MANIFEST,
+    TEMPORARY_NAME,
+    TRASH_SUFFIX,
     fsync,
     make_temporary_path,
+    remove_folder,
+    remove_tree,
     replace_folder,
     to_json,
     verify_manifest,
@@ -44,7 +51,12 @@ def list_committed(folder: Path) -> list[Path]:
 
 def _list_folders(folder: Path) -> list[Path]:
     """All checkpoint folders, oldest first. Each was complete once: checkpoints are written under a temporary name."""
-    return sorted(folder.glob("checkpoint-*"))
+    return sorted(path for path in folder.glob("checkpoint-*") if is_checkpoint_name(path.name))
+
+
+def is_checkpoint_name(name: str) -> bool:
+    """False for a user's copy, such as `checkpoint-00000100-best`."""
+    return re.fullmatch(CHECKPOINT, name) is not None
 
 
 def commit(source: Path, folder: Path, step: int) -> None:
@@ -52,6 +64,7 @@ def commit(source: Path, folder: Path, step: int) -> None:
     on failure, also if `folder` is gone: recreating it could write below an unmounted mount point."""
     if not folder.is_dir():
         raise OSError(errno.ENOENT, os.strerror(errno.ENOENT), str(folder))
+    clear_subfolder(folder / checkpoint_name(step))
     replace_folder(source, folder / checkpoint_name(step))
 
 
@@ -88,7 +101,7 @@ def commit_parts(staging: Path, folder: Path, step: int, *, num_parts: int) -> N
     for path in (staging, *(path for path in staging.rglob("*") if path.is_dir())):
         fsync(path)
     if target.exists():
-        _remove(target)
+        _make_room(target)
     os.replace(staging, target)
     fsync(folder)
 
@@ -123,12 +136,20 @@ def find_latest_valid(folder: Path, log: Callable[[str], None]) -> Path | None:
 
 def list_names(folder: Path) -> list[str]:
     """The names of all checkpoints, valid or not, oldest first."""
-    return [path.name for path in _list_folders(folder)]
+    return [path.name for path in _list_folders(folder) if not _is_removed(path)]
+
+
+def _is_removed(path: Path) -> bool:
+    """Whether the folder of a checkpoint has only the user's files, which its removal has left."""
+    if (path / MANIFEST).is_file():
+        return False
+    files = RunFiles(FileStore(path.parent.parent), path.parent.name, path.name)
+    return bool(files.kept) and not files.list_own()
 
 
 def reject(folder: Path, name: str) -> None:
     """Renames a corrupt checkpoint to `rejected-NAME`."""
-    _remove(folder / (REJECTED_PREFIX + name))
+    _make_room(folder / (REJECTED_PREFIX + name))
     os.replace(folder / name, folder / (REJECTED_PREFIX + name))
 
 
@@ -168,7 +189,8 @@ def clean_up(folder: Path) -> None:
 def remove_temporary_files(folder: Path) -> None:
     """Removes every temporary file and folder below `folder`. Requires the write lock."""
     for path in list(folder.rglob(".*.tmp")):
-        _remove(path)
+        if TEMPORARY_NAME.fullmatch(path.name) or path.name.endswith(TRASH_SUFFIX):
+            remove_tree(path)
 
 
 def remove_old(folder: Path) -> None:
@@ -178,18 +200,13 @@ def remove_old(folder: Path) -> None:
         return
     for path in _list_folders(folder):
         if path < existing[-1] and path not in existing[-MAX_CHECKPOINTS:]:
-            _remove(path)
+            remove_subfolder(path)
     for path in folder.glob(f"{REJECTED_PREFIX}checkpoint-*"):
-        if path.name.removeprefix(REJECTED_PREFIX) <= existing[-1].name:
-            _remove(path)
+        if is_checkpoint_name(path.name) and path.name.removeprefix(REJECTED_PREFIX) <= existing[-1].name:
+            remove_subfolder(path)
 
 
-def _remove(path: Path) -> None:
-    """Renames a folder first, so that an interrupted removal does not leave a checkpoint."""
-    if path.is_dir():
-        trash = path if path.suffix == ".tmp" else make_temporary_path(path)
-        if trash != path:
-            os.replace(path, trash)
-        shutil.rmtree(trash)
-    else:
-        path.unlink(missing_ok=True)
+def _make_room(path: Path) -> None:
+    """Removes the checkpoint at `path`, which another is about to replace. The user's files in it move aside."""
+    clear_subfolder(path)
+    remove_folder(path)

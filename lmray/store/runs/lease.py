@@ -7,20 +7,16 @@ matter. A lease whose owner was a process on this machine that has exited is tak
 from __future__ import annotations
 
 import json
-import os
-import platform
 import secrets
 import threading
 import time
 from collections.abc import Callable
-from functools import cache
-from pathlib import Path
 from typing import Any, Protocol
 
 from lmray.common.logs import get_logger
 from lmray.common.units import human_seconds
 from lmray.errors import RunInUseError
-from lmray.store.storage.files import is_process_running
+from lmray.store.storage.files import describe_process, has_exited
 from lmray.store.storage.retry import transient_reason
 
 logger = get_logger(__name__)
@@ -32,10 +28,6 @@ TTL_S = 60.0
 POLL_INTERVAL_S = 1.0
 """Interval at which a contender polls the lease."""
 RELEASED = b"{}\n"
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-"""Linux's identifier of the current boot."""
-PID_NAMESPACE = Path("/proc/self/ns/pid")
-"""Linux's identifier of this process's PID namespace."""
 
 
 class LeaseHeldError(RunInUseError):
@@ -67,7 +59,7 @@ class Lease:
         self._clock = clock
         self._sleep = sleep
         token = secrets.token_hex(8)
-        self._owner = {"host": platform.node(), "pid": os.getpid(), "machine": _machine_id(), "token": token}
+        self._owner = describe_process() | {"token": token}
         self._beats = 0
         self._written = b""
         self._lock = threading.Lock()
@@ -85,7 +77,7 @@ class Lease:
             if owner is not None and owner["token"] == self._owner["token"]:
                 self._written = stored or b""  # our write succeeded, but its response was lost
                 return
-            if owner is None or _has_exited(owner) or (stored == seen and now - since >= TTL_S):
+            if owner is None or has_exited(owner) or (stored == seen and now - since >= TTL_S):
                 if self._write(stored):
                     return
                 continue
@@ -166,6 +158,12 @@ class LeaseRenewer:
                 reported = None
 
 
+def is_claimed(stored: bytes) -> bool:
+    """Whether a lease object names an owner that may be alive."""
+    owner = _owner(stored)
+    return owner is not None and not has_exited(owner)
+
+
 def _owner(stored: bytes | None) -> dict[str, Any] | None:
     """The owner recorded in a lease object; None if it is released, missing or corrupt."""
     try:
@@ -177,16 +175,3 @@ def _owner(stored: bytes | None) -> dict[str, Any] | None:
 
 def _describe(owner: dict[str, Any]) -> str:
     return f"process {owner['pid']} on {owner['host']}"
-
-
-def _has_exited(owner: dict[str, Any]) -> bool:
-    return owner["machine"] is not None and owner["machine"] == _machine_id() and not is_process_running(owner["pid"])
-
-
-@cache
-def _machine_id() -> str | None:
-    """Identifier of the scope in which process ids are unique, or None if it cannot be determined."""
-    try:
-        return f"{BOOT_ID.read_text(encoding='ascii').strip()} {os.readlink(PID_NAMESPACE)}"
-    except OSError:
-        return None

@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 import json
-import shutil
 import time
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import yaml
 
-from lmray.errors import ArtifactError, CapacityError, did_you_mean
+from lmray.errors import ArtifactError, did_you_mean
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.event_segments import read_event_log, select_segments
-from lmray.store.runs.layout import list_foreign_files
-from lmray.store.runs.lease import RELEASED, TTL_S
+from lmray.store.runs.layout import REMOVAL_MARK, TOMBSTONE, is_for_editing, list_foreign_files
+from lmray.store.runs.lease import TTL_S, is_claimed
 from lmray.store.runs.owner import OWNER_FILE, decode_owner
 from lmray.store.runs.storage import make_run_storage
+from lmray.store.runs.written import list_copies, warn_of_kept
 from lmray.store.storage.file_store import FileStore
-from lmray.store.storage.files import WRITER_LOCK, write_lock
+from lmray.store.storage.files import WRITER_LOCK, is_locked
 from lmray.store.storage.store import MAX_CONCURRENT_READS, Store, read_all
 
 RUNS_FOLDER = "runs"
@@ -42,7 +41,7 @@ class RunSummary:
     kind: str
     """The job's kind, like `train`; empty if no job is stored yet."""
     state: str
-    """`running`, `succeeded`, `stopped`, `failed`, or `unfinished` if it can be resumed."""
+    """`running`, `succeeded`, `stopped`, `failed`, `unfinished` if it can be resumed, or `removing`."""
     step: int | None
     loss: float | None
     num_bytes: int
@@ -80,7 +79,11 @@ def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSumma
 
 def _is_foreign(keys: Collection[str]) -> bool:
     """Whether a folder holds only a user's files, as it may after its run was removed."""
-    return bool(keys) and all(list_foreign_files([key.split("/", 2)[2]]) for key in keys)
+    paths = [key.split("/", 2)[2] for key in keys]
+    if not paths or REMOVAL_MARK in paths:
+        return False
+    given_up = tuple(path.removesuffix(TOMBSTONE) for path in paths if path.endswith(TOMBSTONE))
+    return all(path.startswith(given_up) or is_for_editing(path) or list_foreign_files([path]) for path in paths)
 
 
 def find_run(store: Store, name: str) -> RunSummary:
@@ -107,22 +110,25 @@ def list_run_names(store: Store) -> list[str]:
 
 
 def remove_run(store: Store, name: str) -> None:
-    """Removes the run from the store and from the local mirror. Raises CapacityError if it is in use."""
+    """Like `remove_run_files`, for all of a team's run. Raises CapacityError if the run is in use."""
     storage = make_run_storage(store, f"{RUNS_FOLDER}/{name}")
     with ExitStack() as locks:
         for lock in LOCKS:
             locks.enter_context(storage.write_lock(lock_name=lock))
-        store.remove(f"{RUNS_FOLDER}/{name}/")
-        if not storage.is_shared:
-            shutil.rmtree(storage.folder, ignore_errors=True)
+        remove_run_files(store, name)
 
 
-def remove_run_files(store: Store, name: str, *, keep: tuple[str, ...]) -> None:
-    """Removes all of an ended run but the files whose paths in it begin with one of `keep`; from its mirror too."""
-    prefix = f"{RUNS_FOLDER}/{name}/"
-    store.remove(*(key for key in store.list(prefix[:-1]) if not key.removeprefix(prefix).startswith(keep)))
-    if not isinstance(store, FileStore):
-        shutil.rmtree(store.root / prefix, ignore_errors=True)
+def remove_run_files(store: Store, name: str, *, keep: tuple[str, ...] = ()) -> None:
+    """Removes what lmray wrote in a team's ended run, also from its mirror, but for the paths that begin with one of
+    `keep`. Sheets have the team's rows, so a run without a list loses those that are no newer than its result too."""
+    prefix = f"{RUNS_FOLDER}/{name}"
+    kept = set[str]()
+    for files in list_copies(store, prefix):
+        files.claim_unlisted_sheets()
+        files.remove(spared=[path for path in files.stamps if path.startswith(keep)])
+        kept.update(files.kept)
+    if kept:
+        warn_of_kept(f"run `{name}`", sorted(kept))
 
 
 def _keys(name: str, *files: str) -> list[str]:
@@ -134,7 +140,9 @@ def _summarize(store: Store, name: str, stamps: Mapping[str, _Stamp], documents:
     log = f"{RUNS_FOLDER}/{name}/{RunFolder.EVENTS}"
     event = parse_last_event(documents.get(log, b""))
     metrics = result.get("metrics") or {key: value for key, value in event.items() if "." in key}
-    if result.get("status"):
+    if f"{RUNS_FOLDER}/{name}/{REMOVAL_MARK}" in stamps:
+        state = "removing"
+    elif result.get("status"):
         state = result["status"]
     elif is_running(store, name):
         state = "running"
@@ -178,16 +186,7 @@ def parse_last_event(log: bytes) -> dict[str, Any]:
 def is_running(store: Store, name: str) -> bool:
     """True if a process holds one of the run's locks: a file lock in a folder, a live lease in a bucket."""
     if isinstance(store, FileStore):
-        folder = store.root / RUNS_FOLDER / name
-        return any((folder / lock).is_file() and _is_held(folder, lock) for lock in LOCKS)
+        return any(is_locked(store.root / RUNS_FOLDER / name / lock) for lock in LOCKS)
     leases = read_all(store, _keys(name, *LOCKS))
-    stamps = [store.stamp(key) for key, content in leases.items() if content != RELEASED]
+    stamps = [store.stamp(key) for key, content in leases.items() if is_claimed(content)]
     return any(stamp is not None and time.time() - int(stamp[0]) / 1e9 < TTL_S for stamp in stamps)
-
-
-def _is_held(folder: Path, lock: str) -> bool:
-    try:
-        with write_lock(folder, lock_name=lock):
-            return False
-    except CapacityError:
-        return True

@@ -26,7 +26,8 @@ from lmray.store.runs.event_segments import (
     name_segment,
     select_segments,
 )
-from lmray.store.storage.files import MANIFEST, make_temporary_path, raise_unless_missing, write_atomic
+from lmray.store.runs.layout import is_for_editing
+from lmray.store.storage.files import MANIFEST, keep_if_edited, make_temporary_path, raise_unless_missing, write_atomic
 
 # Both are hidden, like all machine-local files.
 INDEX = ".copy.json"
@@ -35,7 +36,7 @@ EXCLUDED_PREFIXES = ("checkpoint-", "rejected-", "ray-train", "trials")
 """Name prefixes that are not synced: checkpoints, Ray Train's own files, and sweep trials, which are separate runs."""
 WEIGHT_SUFFIXES = (".safetensors", ".gguf")
 """Files that only those download who ask for them: a model may be larger than the head's disk."""
-COMPLETION_MARKERS = (MANIFEST, RunFolder.RESULT)
+COMPLETION_MARKERS = (MANIFEST, RunFolder.RESULT, RunFolder.WRITTEN)
 """Uploaded last, because they mark the files beside them as complete."""
 OWNER = "owner.json"
 """Uploaded first, because a run that has its job file keeps its owner when it resumes, even a missing one."""
@@ -111,12 +112,18 @@ class RunMirror:
                 if path.name == RunFolder.EVENTS:
                     self._download_log(name, objects, index, reset=reset)
                 elif weights or not name.endswith(WEIGHT_SUFFIXES):
+                    if is_for_editing(name) and synced is not None and synced[1] != _stamp(path):
+                        keep_if_edited(path, None)
                     self._download(name, path)
                     index.files[name] = [tag, _stamp(path)]
                 elif reset:  # or the next push would upload a leftover
                     self._discard(name, index)
 
-            local_names = {*index.files, *(self._local_files() if reset else ())}
+            local_names = set(index.files)
+            if reset:  # a result names this folder, so a user may have saved a sheet here
+                local_names.update(
+                    name for name in self._local_files() if not is_for_editing(name.split(".edited-")[0])
+                )
             for name in [file for file in local_names if file.startswith(subfolder) and file not in remote]:
                 self._discard(name, index)
             index.attempt = attempt or index.attempt

@@ -35,23 +35,28 @@ def write_owner_if_new(folder: Path) -> None:
         write_owner(folder)
 
 
-def take_over_evaluation(job: NamedJob, folder: Path) -> None:
-    """Makes the user the owner of the run that the evaluation `job` is about to overwrite. Raises ConfigError if that
-    is a colleague's run of another kind."""
-    path = folder / OWNER_FILE
-    owner = decode_owner(path.read_bytes()) if path.is_file() else None
-    is_inner_run = folder.parent.name != "runs"  # of a sweep or a federation, which anybody may resume
-    if is_inner_run or not is_colleague(owner):
-        write_owner(folder)
-        return
-
-    if not _holds_evaluation(folder):
+def check_not_colleagues_training(job: NamedJob, folder: Path) -> None:
+    """Raises ConfigError if the evaluation `job` would take the place of a colleague's run of another kind."""
+    if _find_colleague(folder) is not None and not _holds_evaluation(folder):
         hint = f"give `lmray evaluate` another `--name`. With a job file, {RESTART_HINT}"
         raise RunConflictError(f"run `{job.name}`", "already exists, and is not an evaluation", hint=hint)
 
+
+def take_over_evaluation(job: NamedJob, folder: Path) -> None:
+    """Makes the user the owner of the run in which the evaluation `job` takes the place of an earlier evaluation."""
+    colleague = _find_colleague(folder)
     write_owner(folder)
-    logger.warning(f"run `{job.name}` belonged to {format_owner(owner)}; this evaluation replaces its results")
-    record(open_store(job.storage), "run.replace", job.name, owner=owner)
+    if colleague is not None:
+        logger.warning(f"run `{job.name}` belonged to {format_owner(colleague)}; this evaluation takes its name")
+        record(open_store(job.storage), "run.replace", job.name, owner=colleague)
+
+
+def _find_colleague(folder: Path) -> str | None:
+    """The owner of the run in `folder`, if that is another user."""
+    path = folder / OWNER_FILE
+    owner = decode_owner(path.read_bytes()) if path.is_file() else None
+    is_inner_run = folder.parent.name != "runs"  # of a sweep or a federation, which anybody may resume
+    return owner if is_colleague(owner) and not is_inner_run else None
 
 
 def _holds_evaluation(folder: Path) -> bool:

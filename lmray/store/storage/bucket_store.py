@@ -177,8 +177,11 @@ class BucketStore:
         """Like `list`, including hidden keys."""
         return sorted(meta["path"] for meta in self._list_objects(prefix))
 
+    def list_stamps(self, prefix: str) -> dict[str, tuple[int | str, ...]]:
+        return {meta["path"]: _stamp(meta) for meta in self._list_objects(prefix)}
+
     def snapshot(self, prefix: str) -> BucketListing:
-        return BucketListing({meta["path"]: _stamp(meta) for meta in self._list_objects(prefix)})
+        return BucketListing(self.list_stamps(prefix))
 
     def _list_objects(self, prefix: str, *, after: str = "") -> Sequence[ObjectMeta]:
         """Metadata of all objects below folder `prefix`, including hidden ones."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import re
-import shutil
 import stat
 import time
 from collections.abc import Collection, Iterable, Iterator
@@ -19,7 +18,7 @@ from huggingface_hub import constants as hub_constants
 from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.store.storage.cache_use import list_in_use, list_own_entries, release_own_entries
-from lmray.store.storage.files import ABANDONED_AFTER_S, WRITER_LOCK, make_temporary_path
+from lmray.store.storage.files import ABANDONED_AFTER_S, TRASH_SUFFIX, WRITER_LOCK, remove_tree
 
 EMBEDDED_IMAGES = "embedded_images"
 ROWS = ("examples/*", "samples/*", "prompts/*")
@@ -99,7 +98,8 @@ def choose_unused(
 
         # Nothing marks an unfinished entry, so only its age shows that it was abandoned.
         limit = min(before, time.time() - ABANDONED_AFTER_S) if entry.is_unfinished else before
-        if entry.used_at < limit and not entry.is_in_use and not is_needed:
+        is_old = entry.used_at < limit or entry.name.endswith(TRASH_SUFFIX)
+        if is_old and not entry.is_in_use and not is_needed:
             unused.append(entry)
         elif f"{parts[0]}/*" in ROWS:
             has_rows = True
@@ -139,7 +139,12 @@ def discard_new_models() -> Iterator[None]:
 
 def _remove_if_unused(root: Path, entry: CacheEntry) -> bool:
     path = root / entry.name
-    trash = make_temporary_path(path)
+    trash = path.with_name(f".{path.name}{TRASH_SUFFIX}")
+    if path.name.endswith(TRASH_SUFFIX):
+        remove_tree(path)
+        return True
+
+    remove_tree(trash)
     with ExitStack() as locks:
         # A process marks an entry before it takes that lock: either its mark is seen here, or it builds the entry anew.
         for lock in (_get_lock(path), path / ".lock", path / WRITER_LOCK):
@@ -149,10 +154,7 @@ def _remove_if_unused(root: Path, entry: CacheEntry) -> bool:
             return False
         os.replace(path, trash)  # readers see all of it or none
 
-    if trash.is_dir():
-        shutil.rmtree(trash)
-    else:
-        trash.unlink()
+    remove_tree(trash)
     return True
 
 

@@ -12,10 +12,12 @@ from filelock import FileLock
 
 from lmray.store.storage.files import (
     check_writable,
+    explain_write_errors,
     fsync,
     link_or_copy,
     make_temporary_path,
     remove_abandoned,
+    remove_folder,
     sha256_file,
     write_atomic,
 )
@@ -36,20 +38,29 @@ class FileStore:
             return None
 
     def put(self, key: str, content: bytes | Path) -> None:
-        path = self.root / key
-        path.parent.mkdir(parents=True, exist_ok=True)
-        remove_abandoned(path.parent)
-        if isinstance(content, bytes):
-            write_atomic(path, content)
-        else:
-            self._put_file(path, content, shutil.copyfile)
+        with explain_write_errors(self.location):
+            path = self._prepare(key)
+            if isinstance(content, bytes):
+                write_atomic(path, content)
+            else:
+                self._put_file(path, content, shutil.copyfile)
 
     def link(self, key: str, file: Path) -> None:
         """Like `put`, for a file that is never edited in place; see `link_or_copy`."""
+        with explain_write_errors(self.location):
+            self._put_file(self._prepare(key), file, link_or_copy)
+
+    def copy(self, key: str, target: str) -> None:
+        try:
+            os.link(self.root / key, self.root / target)
+        except OSError:  # `target` exists, or the file system has no hard links
+            self.put(target, self.root / key)
+
+    def _prepare(self, key: str) -> Path:
         path = self.root / key
         path.parent.mkdir(parents=True, exist_ok=True)
         remove_abandoned(path.parent)
-        self._put_file(path, file, link_or_copy)
+        return path
 
     def _put_file(self, path: Path, content: Path, copy: Callable[[Path, Path], object]) -> None:
         temporary = make_temporary_path(path)
@@ -87,6 +98,18 @@ class FileStore:
     def sizes(self, prefix: str) -> dict[str, int]:
         stamps = {key: self.stamp(key) for key in sorted(self._walk(prefix))}
         return {key: stamp[-1] for key, stamp in stamps.items() if stamp is not None}  # else it was just removed
+
+    def list_stamps(self, prefix: str) -> dict[str, tuple[int | str, ...]]:
+        stamps: dict[str, tuple[int | str, ...]] = {}
+        for entry in self._read_folder(prefix):
+            key = f"{prefix}/{entry.name}"
+            if entry.is_dir(follow_symlinks=False):
+                stamps |= self.list_stamps(key)
+                continue
+            with suppress(FileNotFoundError):  # it was just removed
+                status = entry.stat(follow_symlinks=False)
+                stamps[key] = status.st_mtime_ns, status.st_ino, status.st_size
+        return stamps
 
     def _walk(self, prefix: str) -> Iterator[str]:
         """The keys below folder `prefix`, without hidden ones and without following links to folders. Raises OSError
@@ -129,27 +152,35 @@ class FileStore:
         return stat.st_mtime_ns, stat.st_ino, stat.st_size  # each write is a rename, so the inode changes
 
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool:
-        with self._lock(key):
+        with explain_write_errors(self.location), self.lock(key):
             if self.get(key) != expected:
                 return False
             self.put(key, content)
             return True
 
     def remove(self, *keys: str) -> None:
-        for key in keys:
-            path = self.root / key
-            if not key.endswith("/") or path.is_symlink():  # what a link leads to lies outside the store
-                path.unlink(missing_ok=True)
-                continue
-            trash = make_temporary_path(path)  # readers see the whole folder or none of it
-            with suppress(FileNotFoundError):
-                os.replace(path, trash)
-                shutil.rmtree(trash)
+        with explain_write_errors(self.location):
+            for key in keys:
+                path = self.root / key
+                if key.endswith("/") and not path.is_symlink():  # what a link leads to lies outside the store
+                    remove_folder(path)
+                else:
+                    path.unlink(missing_ok=True)
+
+    def remove_empty_folders(self, prefix: str) -> None:
+        """Removes the folders at and below `prefix` that hold no file."""
+        if (self.root / prefix).is_symlink():
+            return
+        for folder, _, names in os.walk(self.root / prefix, topdown=False):
+            if not names:
+                with suppress(OSError):  # one of its subfolders stays
+                    os.rmdir(folder)
 
     def check_writable(self) -> None:
         check_writable(self.root)
 
-    def _lock(self, key: str) -> FileLock:
+    def lock(self, key: str) -> FileLock:
+        """The lock under which `compare_and_swap` changes `key`. It ends with its process, and writes no bytes."""
         path = self.root / key
         path.parent.mkdir(parents=True, exist_ok=True)
         return FileLock(path.with_name(f".{path.name}.lock"))

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import hashlib
 import json
 import os
 import platform
+import re
 import secrets
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +36,24 @@ ABANDONED_AFTER_S = 24 * 3600.0
 LARGE_BYTES = 2**28
 """Above this size, a folder is hashed in several threads, and a weight file is linked instead of copied."""
 HASH_THREADS = 8
+TEMPORARY_NAME = re.compile(r"\.(?P<name_and_host>.+)-(?P<pid>\d{1,9})-[0-9a-f]{8}\.tmp")
+"""Matches the names of `make_temporary_path`."""
+TRASH_SUFFIX = ".removed.tmp"
+"""Ends the hidden name that a folder has while it is being removed."""
+FULL = "is full"
+WRITE_ERRORS = {
+    errno.ENOSPC: FULL,
+    errno.EDQUOT: FULL,
+    errno.EFBIG: FULL,
+    errno.EROFS: "is read-only",
+    errno.EACCES: "is read-only for this user",
+}
+PROBE_WAIT_S = 0.05
+"""How long a writer waits for a lock in any case, since `is_locked` takes the lock for a moment."""
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+"""Linux's identifier of the current boot."""
+PID_NAMESPACE = Path("/proc/self/ns/pid")
+"""Linux's identifier of this process's PID namespace."""
 
 
 def write_atomic(path: Path, content: bytes | str) -> None:
@@ -76,20 +98,86 @@ def _writer_id() -> str:
 
 
 def remove_abandoned(folder: Path) -> None:
-    """Removes temporary files that killed processes left in `folder`: those of this machine whose process is gone, and
-    those of other machines that are older than ABANDONED_AFTER_S."""
-    for path in folder.glob(".*-[0-9]*-[0-9a-f]*.tmp"):  # an output folder also has its user's files
-        writer, _, _ = path.name.rpartition("-")
-        node, _, pid = writer.rpartition("-")
-        try:
-            if node.endswith("." + platform.node()) and pid.isdigit():
-                abandoned = not is_process_running(int(pid))
+    """Removes the temporary files that killed processes left in `folder`."""
+    for path in folder.glob(".*.tmp"):
+        if path.is_file() and is_abandoned(path):
+            path.unlink(missing_ok=True)
+
+
+def is_abandoned(path: Path) -> bool:
+    """Whether `path` is a temporary file or folder of lmray that no process will use again: one whose removal has
+    begun, one of a process of this machine that is gone, or another machine's that is older than ABANDONED_AFTER_S."""
+    if path.name.startswith(".") and path.name.endswith(TRASH_SUFFIX):
+        return True
+    match = TEMPORARY_NAME.fullmatch(path.name)
+    if match is None:
+        return False
+    if match["name_and_host"].endswith(f".{platform.node()}"):
+        return not is_process_running(int(match["pid"]))
+    try:
+        return time.time() - path.lstat().st_mtime > ABANDONED_AFTER_S
+    except FileNotFoundError:  # its writer has finished
+        return False
+
+
+def remove_folder(path: Path) -> None:
+    """Removes a folder so that readers see all of it or none. Finishes an interrupted removal of that folder too."""
+    trash = path.with_name(f".{path.name}{TRASH_SUFFIX}")
+    remove_tree(trash)
+    with suppress(FileNotFoundError):
+        os.replace(path, trash)
+        remove_tree(trash)
+
+
+def remove_tree(path: Path) -> None:
+    """Removes a file or a folder, which may be missing."""
+    while os.path.lexists(path):
+        with suppress(FileNotFoundError):  # `lmray gc` may be removing it too
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
             else:
-                abandoned = time.time() - path.stat().st_mtime > ABANDONED_AFTER_S
-            if abandoned:
                 path.unlink()
-        except FileNotFoundError:  # its writer finished, or another process removed it
-            continue
+
+
+def describe_write_error(error: BaseException) -> str | None:
+    """Says why a place cannot be written, if that is what `error` is about."""
+    return WRITE_ERRORS.get(error.errno or 0) if isinstance(error, OSError) else None
+
+
+def is_disk_full(error: OSError) -> bool:
+    return describe_write_error(error) == FULL
+
+
+@contextmanager
+def explain_write_errors(location: str) -> Iterator[None]:
+    """Notes on an error of the block that the store at `location` is full or read-only. The error stays an OSError,
+    since a job waits for such an error to pass."""
+    try:
+        yield
+    except OSError as error:
+        if (reason := describe_write_error(error)) and not hasattr(error, "__notes__"):
+            error.add_note(f"the store {location} {reason}")
+        raise
+
+
+def describe_process() -> dict[str, Any]:
+    """Identifies this process as the owner of a lock, for `has_exited`."""
+    return {"host": platform.node(), "pid": os.getpid(), "machine": _machine_id()}
+
+
+def has_exited(owner: Mapping[str, Any]) -> bool:
+    """Whether `owner`, from `describe_process`, was a process of this machine that is gone."""
+    machine = owner.get("machine")
+    return machine is not None and machine == _machine_id() and not is_process_running(owner["pid"])
+
+
+@cache
+def _machine_id() -> str | None:
+    """Identifier of the scope in which process ids are unique, or None if it cannot be determined."""
+    try:
+        return f"{BOOT_ID.read_text(encoding='ascii').strip()} {os.readlink(PID_NAMESPACE)}"
+    except OSError:
+        return None
 
 
 def is_process_running(pid: int) -> bool:
@@ -143,7 +231,7 @@ def check_writable(folder: Path) -> None:
 def write_lock(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> Iterator[None]:
     """Locks `folder` until the block or process ends. Raises CapacityError if it is still held after `wait_s`."""
     folder.mkdir(parents=True, exist_ok=True)
-    lock = FileLock(folder / lock_name, timeout=wait_s)
+    lock = FileLock(folder / lock_name, timeout=max(wait_s, PROBE_WAIT_S))
     try:
         lock.acquire()
     except Timeout:
@@ -153,6 +241,18 @@ def write_lock(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> 
         yield
     finally:
         lock.release()
+
+
+def is_locked(path: Path) -> bool:
+    """Whether a process holds the lock file at `path`. Needs no write access."""
+    try:
+        with open(path, "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return False
+    return False
 
 
 def link_or_copy(source: str | Path, target: str | Path) -> None:

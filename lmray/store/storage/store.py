@@ -77,6 +77,10 @@ class Store(KeyListing, Protocol):
         """The size in bytes of each key of `list`."""
         ...
 
+    def list_stamps(self, prefix: str) -> dict[str, tuple[int | str, ...]]:
+        """The `stamp` of everything below folder `prefix`, by key. Unlike `list`, it has hidden files and links."""
+        ...
+
     def list_after(self, prefix: str, key: str) -> Sequence[str]:
         """The keys of `list` that sort after `key`. A bucket does not send the others."""
         ...
@@ -91,6 +95,10 @@ class Store(KeyListing, Protocol):
 
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool:
         """Sets `key` if it still holds `expected` (None: is missing); returns whether it did."""
+        ...
+
+    def copy(self, key: str, target: str) -> None:
+        """Gives `target` the content of `key`. A folder needs no free space for that, if it has hard links."""
         ...
 
     def remove(self, *keys: str) -> None:

@@ -14,6 +14,7 @@ from lmray.scheduling.queue import Placement, to_request
 from lmray.scheduling.resources.spec import Resources
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import RUNS_FOLDER, parse_file, remove_run_files
+from lmray.store.runs.written import rewrite_file
 from lmray.store.storage.store import Store
 from lmray.teams.dispatcher import QueuedRecord
 from lmray.teams.fine_tuned import FineTunedModel
@@ -24,7 +25,15 @@ from lmray.teams.records import StoredDocument, get_team_folder
 PROGRAM = "lmray.cli.team_jobs.fine_tune"
 MAX_MESSAGES = 500
 """Older messages are dropped, so that the record stays small however often a job is paused or waits."""
-KEPT_RUN_FILES = (RunFolder.EVENTS, "attempts.json", RunFolder.JOB, "owner.json", RunFolder.RESULT, "adapter/")
+KEPT_RUN_FILES = (
+    RunFolder.EVENTS,
+    "attempts.json",
+    RunFolder.JOB,
+    "owner.json",
+    RunFolder.RESULT,
+    RunFolder.WRITTEN,
+    "adapter/",
+)
 """What a run keeps when one of its files is deleted."""
 QUOTING_DETAILS = ("groups", "group_problems")
 """The entries of a result's details that hold text of the rows."""
@@ -188,4 +197,5 @@ def _forget_groups(store: Store, run_name: str) -> None:
     details = result.get("details", {})
     kept = {name: value for name, value in details.items() if name not in QUOTING_DETAILS}
     if len(kept) < len(details):
-        store.put(key, json.dumps(result | {"details": kept}, indent=2).encode())
+        content = json.dumps(result | {"details": kept}, indent=2).encode()
+        rewrite_file(store, f"{RUNS_FOLDER}/{run_name}", RunFolder.RESULT, content)

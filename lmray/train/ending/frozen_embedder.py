@@ -19,6 +19,7 @@ from lmray.models.loading.load import save_tokenizer
 from lmray.models.loading.weight_files import save_model
 from lmray.models.pooling.spec import save_layout
 from lmray.models.quiet import quiet
+from lmray.store.runs.written import clear_subfolder
 from lmray.store.storage.files import move_folder
 from lmray.train.ending.final_evaluation import check_stop, get_base_head, read_base_decision, warn, write_with_retries
 from lmray.train.ending.finished import TrainedRun
@@ -93,6 +94,7 @@ def _save(run: TrainedRun, trained: TrainedModel, model: torch.nn.Module, questi
         question.save(staging)
         if call := ModelCall.from_folder(folder / job.artifact_kind):
             call.save(staging)
+        clear_subfolder(folder / FROZEN)
         move_folder(staging, folder / FROZEN)
 
 

@@ -44,6 +44,7 @@ from lmray.store.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_
 from lmray.store.metrics.progress_state import ProgressCallback
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import list_run_names
+from lmray.store.runs.written import clear_subfolder
 from lmray.store.storage.files import (
     MANIFEST,
     link_or_copy,
@@ -207,6 +208,7 @@ class QuantizedResult:
                 write_gguf(source, staging / GGUF_FILE, type=scheme, name=self.job.name, progress=self.progress)
                 copy_metadata(source, staging)
             write_manifest(staging, warnings=self.warnings, **facts)
+            clear_subfolder(self.folder)
             move_folder(staging, self.folder)
         finally:
             shutil.rmtree(staging, ignore_errors=True)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from lmray.context import Result, RunContext
 from lmray.errors import LmrayError
-from lmray.evaluate.error_table import ERROR_FILES
+from lmray.evaluate.error_table import list_label_files
 from lmray.evaluate.group_scores import GROUPS_FILE
 from lmray.evaluate.judge_report import SUMMARY as JUDGE_SUMMARY
 from lmray.evaluate.scores import SCORES_FILE
@@ -39,7 +39,8 @@ from lmray.train.guards.watchdog import watch_for_hangs
 from lmray.train.model import free_memory
 from lmray.train.record import read_sweep_decoding
 
-SCORE_FILES = ("answers-*", *ERROR_FILES, SCORES_FILE, JUDGE_SUMMARY, GROUPS_FILE, SUSPECTS_FILE)
+LABEL_FILES = (*list_label_files("base"), *list_label_files("tuned"))
+SCORE_FILES = (*LABEL_FILES, SCORES_FILE, JUDGE_SUMMARY, GROUPS_FILE, SUSPECTS_FILE)
 """What an ending writes only for some tasks, so that an earlier ending's files might outlast the next ending."""
 EARLIER = "earlier-"
 MIN_TIMEOUT_S: float = Resources.model_fields["step_timeout_s"].default

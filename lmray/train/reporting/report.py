@@ -47,6 +47,7 @@ MAX_SHOWN_PROMPTS = 8
 MAX_ROW_LIST_CHARS = 400
 """Maximum characters of a split's list of row numbers."""
 SPLIT_LABELS = {"train": "training", "search": "mask search", "eval": "validation"}
+LOSS_PLOT = "loss.png"
 MASKS = "masks.jsonl"
 """The mask log of a pruning run: the retained units, one line per evaluation."""
 HEADLINE_METRICS = {
@@ -62,12 +63,16 @@ FROZEN_NOTE = (
 TIMES = {"run.prepare_seconds": "preparing", "run.train_seconds": "training", "run.evaluate_seconds": "evaluating"}
 
 
-def write_report(folder: Path, result: Result | None = None) -> Path:
+def write_report(folder: Path, result: Result | None = None, *, into: Path | None = None) -> Path:
     """Writes both files into the folder of a finished or unfinished run, and returns the page's path. `result` is for a
-    run that has not saved its result yet. Raises ArtifactError if there is no run."""
+    run that has not saved its result yet. `into` is another folder for them.
+
+    Raises ArtifactError if there is no run.
+    """
+    into = into or folder
     run = read_record(folder)
     run = replace(run, result=result) if result else run
-    losses = folder / "loss.png"
+    losses = into / LOSS_PLOT
     plot_losses(run.events, losses, title=run.name, base_loss=run.metrics.get("base.loss"))
     body = [
         render_heading(run.name, 1),
@@ -105,7 +110,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         render_heading("Job"),
         render_preformatted(run.job),
     ]
-    path = folder / RunFolder.REPORT
+    path = into / RunFolder.REPORT
     write_atomic(path, render_page(run.name, body))
     return path
 

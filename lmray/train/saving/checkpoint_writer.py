@@ -11,6 +11,7 @@ import shutil
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import cycle
@@ -21,6 +22,7 @@ import torch
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import RunContext
 from lmray.store.metrics.save_cost import record_commit
+from lmray.store.runs.written import remove_subfolder
 from lmray.store.storage.files import replace_folder
 from lmray.store.upgrade.formats import with_format
 from lmray.train.callbacks.base import TrainerState
@@ -129,6 +131,7 @@ class CheckpointWriter:
             record_commit(ctx.folder, snapshot_s + time.monotonic() - started_s, world_size=ctx.world_size)
             # Only after the commit: until then, a resume may return to a step with an older best.
             for older in ctx.folder.glob("best-*"):
-                if older != best:
-                    shutil.rmtree(older, ignore_errors=True)
+                if older != best and older.name.removeprefix("best-").isdigit():
+                    with suppress(OSError):  # the next commit tries again
+                        remove_subfolder(older)
         shutil.rmtree(snapshot.folder, ignore_errors=True)

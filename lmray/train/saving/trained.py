@@ -23,6 +23,7 @@ from lmray.models.loading.weight_files import save_model
 from lmray.models.precision import cast_weights
 from lmray.models.quiet import quiet
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.store.runs.written import clear_subfolder
 from lmray.store.storage.files import MANIFEST, link_or_copy, move_folder
 from lmray.train import shared
 from lmray.train.model import attach_adapter, configure_model, free_memory, load_base_model, make_load_options
@@ -73,6 +74,7 @@ class TrainedModel:
         convert = self._choose_conversion(converter)
         finalizer = self.finalizer if method.has_own_conversion else None
         if self.weights != folder:
+            clear_subfolder(folder)
             for older in folder.glob("model*.safetensors*"):  # the disk may have no room for two results
                 older.unlink()
         elif convert is None and finalizer is None:  # the ranks have written their shards there

@@ -110,7 +110,7 @@ def test_a_second_evaluation_keeps_the_review(compared, local_jobs, cli, tmp_pat
         storage.push()
 
     store = open_store()
-    assert store.folders("runs") == ["比較", "比較.1"]
+    assert store.folders("runs") == ["比較", "比較.1", "比較.2"]
     assert b"human_win_rate" in store.get("runs/比較.1/result.json")
     assert list_foreign_files([key.split("/", 2)[2] for key in store.list("runs/比較.1")]) == []
 

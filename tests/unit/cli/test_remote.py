@@ -136,7 +136,7 @@ def test_a_removal_that_has_changed_is_confirmed_again(cli, cluster, monkeypatch
     answers = [True, False]
 
     def confirm(question, err):
-        cluster.store.put("runs/old/checkpoint-00000001/weights", b"x" * 10_000)
+        cluster.store.put("runs/old/checkpoint-00000001/weights.pt", b"x" * 10_000)
         return answers.pop(0)
 
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True, raising=False)

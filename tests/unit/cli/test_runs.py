@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -149,3 +151,18 @@ def test_running_run_is_not_removed(cli, tmp_path):
     with write_lock(folder):
         result = cli("runs", "remove", "one", "--yes")
     assert result.code == 2 and "run `one`: is running" in result.err and folder.is_dir()
+
+
+@pytest.mark.parametrize(("number", "said"), [(errno.ENOSPC, "is full"), (errno.EROFS, "is read-only")])
+def test_a_store_that_cannot_be_written_says_so(number, said, cli, tmp_path, monkeypatch):
+    registry = Artifacts(open_store())
+    (folder := tmp_path / "adapter").mkdir()
+    (folder / "adapter_config.json").write_text("{}")
+    registry.promote(registry.register("calls", folder, base={}).ref, "staging")
+
+    def fail(path, content):
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr("lmray.store.storage.file_store.write_atomic", fail)
+    result = cli("artifacts", "withdraw", "calls", "staging")
+    assert result.code == 2 and f"{registry.store.location} {said}" in result.err and "bug" not in result.err

@@ -16,11 +16,11 @@ from transformers import AutoModelForCausalLM
 
 from lmray.api.location import Location
 from lmray.api.results import JobResult
+from lmray.cli import runs
 from lmray.context import LocalContext
 from lmray.evaluate.error_ranking import rank_rows
 from lmray.evaluate.error_table import read_error_table
 from lmray.evaluate.evaluator import TargetResult
-from lmray.launcher.removal.run_files import remove_own_files
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.ending.final_evaluation import get_held_out
@@ -106,8 +106,8 @@ def test_a_run_without_tasks_lists_each_rows_own_loss_until_it_is_removed(tiny_m
 
     result = run(job.changed({"evaluate": {"tasks": ["f1"], "max_new_tokens": 2, "max_examples": 3}}), tmp_path)
     assert len(result.read_errors()) == 3 and (folder / "earlier-errors-tuned.csv").is_file()
-    (folder / "notes.txt").touch()  # with a file of the user's, a removal goes by the names of lmray's files
-    remove_own_files(open_store(job.storage), job.name)
+    (folder / "notes.txt").touch()
+    runs.remove([job.name], yes=True, store=job.storage)
     assert [path.name for path in folder.rglob("*")] == ["notes.txt"]
 
 

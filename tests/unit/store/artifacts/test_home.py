@@ -45,7 +45,7 @@ def part(folder: Path, step: int, rank: int = 0) -> Path:
     """A rank's finished part of a checkpoint."""
     path = folder / f"part-{step}-{rank}"
     (path / "shards").mkdir(parents=True)
-    (path / "shards" / f"{rank}").write_text(f"{step}", encoding="utf-8")
+    (path / "shards" / f"{rank}.pt").write_text(f"{step}", encoding="utf-8")
     write_manifest(path, step=step)
     return path
 
@@ -67,7 +67,7 @@ def test_checkpoint_is_complete_on_every_machine(machine, tmp_path):
     found = other.find_latest_valid(print)
     assert found == other.folder / checkpoint_name(4)
     assert verify_manifest(found)["step"] == 4
-    assert (found / "shards" / "0").read_text(encoding="utf-8") == "4"
+    assert (found / "shards" / "0.pt").read_text(encoding="utf-8") == "4"
 
 
 def test_parts_of_all_ranks_form_one_checkpoint_on_every_machine(machine, tmp_path):
@@ -85,7 +85,7 @@ def test_parts_of_all_ranks_form_one_checkpoint_on_every_machine(machine, tmp_pa
     assert one.find_latest_valid(print) == one.folder / checkpoint_name(2)
     for home in (one, other):
         folder = home.localize(home.folder / checkpoint_name(2))
-        assert list(verify_manifest(folder)["files"]) == ["shards/0", "shards/1"]
+        assert list(verify_manifest(folder)["files"]) == ["shards/0.pt", "shards/1.pt"]
         assert {path.name for path in folder.iterdir()} == {MANIFEST, "shards"}
 
 
@@ -98,7 +98,7 @@ def test_old_checkpoints_are_removed(machine, objects, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("file", "found"), [(MANIFEST, "unreadable manifest"), ("shards/0", "is missing or does not match")]
+    ("file", "found"), [(MANIFEST, "unreadable manifest"), ("shards/0.pt", "is missing or does not match")]
 )
 def test_resume_uses_latest_valid_and_rejects_corrupt_checkpoint(machine, objects, tmp_path, file, found):
     home, messages = machine(), []
@@ -116,7 +116,7 @@ def test_resume_uses_latest_valid_and_rejects_corrupt_checkpoint(machine, object
 
 def test_content_that_does_not_match_manifest_is_detected(machine, objects, tmp_path):
     commit(machine(), tmp_path, 2)
-    objects.put(f"runs/r/{checkpoint_name(2)}/shards/0", b"3")
+    objects.put(f"runs/r/{checkpoint_name(2)}/shards/0.pt", b"3")
     with pytest.raises(CheckpointError, match="no valid checkpoint"):
         machine("other").find_latest_valid(print)
     assert stored_checkpoints(objects) == [checkpoint_name(2)], "nothing is moved"

@@ -54,7 +54,7 @@ def test_retried_upload_skips_uploaded_files(home, bucket_server, tmp_path):
 
     def fails(key, content):
         put(key, content)
-        if key.endswith("shards/0"):
+        if key.endswith("shards/0.pt"):
             bucket_server.down = 503
 
     home.checkpoints._store = SimpleNamespace(put=fails)
@@ -63,7 +63,7 @@ def test_retried_upload_skips_uploaded_files(home, bucket_server, tmp_path):
     bucket_server.healthy()
     bucket_server.requests.clear()
     home.add_part(source, name, 0)
-    assert f"{name}/shards/0" not in put_keys(bucket_server)
+    assert f"{name}/shards/0.pt" not in put_keys(bucket_server)
 
 
 def test_writer_that_lost_its_lease_cannot_commit(home, bucket, tmp_path):
@@ -147,4 +147,4 @@ def test_fetch_replaces_stale_files_of_same_step(home, tmp_path):
     for name in ("0", ".metadata"):
         (shards / name).write_text("stale", encoding="utf-8")
     home.checkpoints.fetch(checkpoint_name(2), lambda files: files)
-    assert {path.name: path.read_text(encoding="utf-8") for path in shards.iterdir()} == {"0": "2"}
+    assert {path.name: path.read_text(encoding="utf-8") for path in shards.iterdir()} == {"0.pt": "2"}

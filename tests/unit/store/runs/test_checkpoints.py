@@ -24,7 +24,7 @@ from lmray.store.storage.files import MANIFEST, write_json, write_manifest
 def checkpoint(folder: Path, step: int) -> Path:
     path = folder / checkpoint_name(step)
     path.mkdir(parents=True)
-    (path / "weights").write_text(str(step), encoding="utf-8")
+    (path / "weights.pt").write_text(str(step), encoding="utf-8")
     write_manifest(path, step=step)
     return path
 
@@ -60,11 +60,11 @@ def test_resume_uses_latest_valid_and_rejects_newer_corrupt_ones(tmp_path):
     messages = []
     for step in (2, 4, 6):
         checkpoint(tmp_path, step)
-    (tmp_path / "checkpoint-00000004" / "weights").unlink()
+    (tmp_path / "checkpoint-00000004" / "weights.pt").unlink()
     (tmp_path / "checkpoint-00000006" / MANIFEST).write_text("{", encoding="utf-8")
     assert find_latest_valid(tmp_path, messages.append) == tmp_path / "checkpoint-00000002"
     assert "unreadable manifest" in messages[0] and "rejected checkpoint-00000006" in messages[0]
-    assert "weights: is missing" in messages[1] and "resuming from checkpoint-00000002" in messages[1]
+    assert "weights.pt: is missing" in messages[1] and "resuming from checkpoint-00000002" in messages[1]
     assert [path.name for path in list_committed(tmp_path)] == ["checkpoint-00000002"]
     assert {"rejected-checkpoint-00000004", "rejected-checkpoint-00000006"} <= set(names(tmp_path))
     checkpoint(tmp_path, 5)
@@ -130,7 +130,7 @@ def test_only_checkpoint_without_manifest_is_an_error(tmp_path):
 
 def test_no_checkpoint_starts_fresh_and_no_valid_one_fails(tmp_path):
     assert find_latest_valid(tmp_path, print) is None
-    (checkpoint(tmp_path, 2) / "weights").write_bytes(b"x")
+    (checkpoint(tmp_path, 2) / "weights.pt").write_bytes(b"x")
     with pytest.raises(CheckpointError, match="no valid checkpoint"):
         find_latest_valid(tmp_path, print)
     assert names(tmp_path) == ["checkpoint-00000002"]

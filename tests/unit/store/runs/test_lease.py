@@ -101,7 +101,7 @@ def test_silent_owner_on_other_machine_loses_lease_after_ttl(make):
 
 def test_exited_owner_on_this_machine_loses_lease_at_once(make, monkeypatch):
     make().acquire()
-    monkeypatch.setattr(lease, "is_process_running", lambda pid: False)
+    monkeypatch.setattr("lmray.store.storage.files.is_process_running", lambda pid: False)
     make().acquire()
     assert make.time.now == 0
 
