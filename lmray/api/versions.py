@@ -167,7 +167,7 @@ def compare(
         model: The base model of `base` and of all adapters. The default is each target's own base model.
         max_examples: The most rows to score, spread evenly over the data.
         max_new_tokens: The most tokens of a completion. The default is twice the longest answer, and at least 128.
-        name: The name of the run, which replaces an earlier evaluation of that name. The default is made from the
+        name: The name of the run, which archives an earlier evaluation of that name. The default is made from the
             targets.
         engine: The engine that runs the models, such as `vllm:max_length=4096`.
         gpus: The number of GPUs. The default is none or, with vLLM, all GPUs of this machine.

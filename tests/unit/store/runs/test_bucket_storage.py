@@ -144,7 +144,7 @@ def test_rename_keeps_hidden_checkpoint_files_and_drops_lease(home, bucket):
 def test_fetch_replaces_stale_files_of_same_step(home, tmp_path):
     commit(home, tmp_path, 2)
     shards = home.folder / checkpoint_name(2) / "shards"
-    for name in ("0", ".metadata"):
+    for name in ("0.pt", ".metadata"):
         (shards / name).write_text("stale", encoding="utf-8")
     home.checkpoints.fetch(checkpoint_name(2), lambda files: files)
     assert {path.name: path.read_text(encoding="utf-8") for path in shards.iterdir()} == {"0.pt": "2"}
