@@ -87,13 +87,13 @@ def generate(
     job = plan.limits.apply(job)
     folder = run_folder(job)
     shards = open_shard_store(job, plan)
+    if isinstance(job, SynthesizeJob):
+        keep_edited_rows(job, folder / RunFolder.RESULT)
+    reopen_run(folder)
     write_owner_if_new(folder)
     write_stored_job(folder, job)
     write_json(folder / RunFolder.PLAN, with_format(plan.to_json()))
     shards.clean_up()
-    if isinstance(job, SynthesizeJob):
-        keep_edited_rows(job, folder / RunFolder.RESULT)
-    reopen_run(folder)
     write_json(output_folder(job) / OWNER, plan.owner)
     done = shards.find_finished()
     reporter = _ProgressReporter(folder, plan, done, display)

@@ -17,8 +17,9 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from lmray.common.logs import get_logger
 from lmray.errors import CheckpointError, LmrayError
-from lmray.store.storage.files import remove_abandoned, sha256_file, write_atomic, write_json
+from lmray.store.storage.files import keep_if_edited, remove_abandoned, sha256_file, write_atomic, write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
 
@@ -37,6 +38,7 @@ SCHEMA = pa.schema(
 _IMAGES = pa.field("images", pa.list_(pa.string()))
 """A further column of every row, if any prompt of the run has an image."""
 OutputRow = dict[str, Any]
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -113,6 +115,7 @@ class ShardStore:
         files = {}
         for suffix in self.suffixes:
             path = self.output_folder / f"part-{index:06d}.{suffix}"
+            self._keep_if_edited(index, path)
             write_atomic(path, _WRITERS[suffix](outputs))
             files[path.name] = _describe_file(path)
         record = ShardRecord(
@@ -128,6 +131,15 @@ class ShardStore:
         write_json(self._path(index, "json"), with_format(asdict(record)))
         self._path(index, "attempts").unlink(missing_ok=True)
         return record
+
+    def _keep_if_edited(self, index: int, path: Path) -> None:
+        """Copies an output file of shard `index` that has changed since the shard finished, before it is replaced."""
+        try:
+            digest = json.loads(self._path(index, "json").read_bytes())["files"][path.name]["sha256"]
+        except (FileNotFoundError, ValueError, TypeError, KeyError):  # the shard has never finished
+            return
+        if copy := keep_if_edited(path, digest):
+            logger.warning(f"{path} was changed, and is written again; the changed file is kept as {copy.name}")
 
     def _path(self, index: int, suffix: str) -> Path:
         return self.folder / f"{index:06d}.{suffix}"

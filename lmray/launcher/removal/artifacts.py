@@ -153,8 +153,7 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
         # A version that returns after a kill must still have the versions that it derives from.
         for version in sorted(current.versions, key=lambda version: -version.created):
             if store.stamp(_get_key(version, MARKED)) is not None:
-                store.copy(_get_key(version, MARKED), _get_key(version, REMOVED))
-                store.remove(_get_key(version, MARKED))
+                _move_record(store, _get_key(version, MARKED), _get_key(version, REMOVED))
             renew()
 
         keys = list(current.files)
@@ -182,6 +181,12 @@ def _get_key(version: Artifact, suffix: str) -> str:
     return f"artifacts/{version.name}/{version.id}.{suffix}"
 
 
+def _move_record(store: Store, key: str, target: str) -> None:
+    if store.stamp(target) is None:
+        store.copy(key, target)
+    store.remove(key)
+
+
 def _mark_and_check(store: Store, versions: Sequence[Artifact], check: Callable[[], Removal]) -> Removal:
     """Sets the records of `versions` aside, and returns what `check` then returns.
 
@@ -192,16 +197,15 @@ def _mark_and_check(store: Store, versions: Sequence[Artifact], check: Callable[
         for version in versions:
             key = record_key(version.name, version.id)
             if store.stamp(key) is not None:
-                store.remove(_get_key(version, REMOVED))  # of an earlier version with the same content
-                store.copy(key, _get_key(version, MARKED))
-                store.remove(key)
+                # These may be of an earlier version with the same content.
+                store.remove(_get_key(version, MARKED), _get_key(version, REMOVED))
+                _move_record(store, key, _get_key(version, MARKED))
         return check()
     except BaseException as error:
         for version in versions:
             marked = _get_key(version, MARKED)
             if store.stamp(marked) is not None and store.stamp(_get_key(version, REMOVED)) is None:
-                store.copy(marked, record_key(version.name, version.id))
-                store.remove(marked)
+                _move_record(store, marked, record_key(version.name, version.id))
         announce_change(store, *{version.name for version in versions})
         if isinstance(error, ArtifactError) and error.found.startswith("cannot be removed: "):
             reason = error.found.removeprefix("cannot be removed: ")

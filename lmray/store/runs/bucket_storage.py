@@ -62,7 +62,7 @@ class BucketRunStorage:
             keys = self._store.list_all(f"{self._prefix}/")  # a sharded checkpoint has a `.metadata`
             # A file that is newer than its list would count as changed.
             for key in sorted(keys, key=lambda key: (key.endswith(RunFolder.WRITTEN), key.endswith(MANIFEST))):
-                if not key.endswith(".lock"):
+                if not key.endswith(("/.lock", f"/{WRITER_LOCK}")):
                     self._store.copy(key, f"{other._prefix}{key.removeprefix(self._prefix)}")
             self._store.remove(f"{self._prefix}/")
 

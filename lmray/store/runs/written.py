@@ -30,6 +30,8 @@ from lmray.store.storage.files import MANIFEST, TEMPORARY_NAME, WRITER_LOCK, sha
 from lmray.store.storage.store import MAX_CONCURRENT_READS, Store
 
 _LOCKS = (".lock", WRITER_LOCK)
+_OF_OTHER_RANKS = (".safetensors", ".gguf", ".json.gz")
+"""Weights and a profiler's traces, which a machine may write without the others ever fetching them."""
 logger = get_logger(__name__)
 
 
@@ -134,9 +136,9 @@ class RunFiles:
         if checkpoint:
             return re.fullmatch(r"part-\d+\.json", name) is not None or bool(TEMPORARY_NAME.fullmatch(name))
         # The machine that wrote the list may have lacked what other machines had uploaded by then.
-        if isinstance(self._store, FileStore):
-            return self._is_mirror and name.endswith(".safetensors")
-        return time_ns <= listed_at and name.endswith(".safetensors")
+        if not name.endswith(_OF_OTHER_RANKS):
+            return False
+        return self._is_mirror if isinstance(self._store, FileStore) else time_ns <= listed_at
 
     def _is_unchanged(self, path: str, entry: Mapping[str, Any], *, is_older: bool) -> bool:
         """Compares a file with its `entry` in a list. `is_older`: the file was not written after the list."""
@@ -247,7 +249,7 @@ def keep_edited_files(folder: Path, names: Collection[str] | None = None) -> Non
             continue
 
         # A copy must not lie among a model's files, which are registered and replaced together.
-        place = path if "/" not in path or path.startswith("data/") else f"kept-{path}"
+        place = path if "/" not in path or path.startswith(("answers/", "data/")) else f"kept-{path}"
         copy = folder / f"{place}.edited-{sha256_file(folder / path)[:8]}"
         FileStore(folder).put(copy.relative_to(folder).as_posix(), folder / path)
         logger.warning(f"{folder / path} may have been edited, and may be written again; it is kept as {copy}")

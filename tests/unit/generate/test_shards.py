@@ -89,3 +89,11 @@ def test_overlapping_shard_time_counts_once():
     spans = [record(0, 4), record(1, 2), record(3, 6), record(10, 11)]
     assert busy_seconds(spans) == busy_seconds(spans[::-1]) == 7.0
     assert busy_seconds([]) == 0.0
+
+
+def test_an_edited_shard_is_kept_when_it_is_written_again(tmp_path):
+    store = shards(tmp_path)
+    write_shard(store, 0)
+    (store.output_folder / "part-000000.jsonl").write_bytes(b"corrected")
+    write_shard(store, 0)
+    assert [path.read_bytes() for path in store.output_folder.glob("*.edited-*")] == [b"corrected"]

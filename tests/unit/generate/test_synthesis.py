@@ -197,6 +197,7 @@ def test_edited_rows_are_kept_when_the_run_restores_its_own(synthesis, teacher):
     assert rows.read_bytes() == generated
     run_in_process(synthesis(filters={"rewards": [{"name": "regex", "pattern": "Gate.*"}], "min_reward": 1}))
     assert [path.read_bytes() for path in rows.parent.glob("*.edited-*")] == [b"corrected\n"]
+    assert not list(rows.parent.parent.glob("*.edited-*")), "the run's own files are not taken for edits"
 
 
 def test_other_filters_reuse_the_completions_and_other_prompts_do_not(synthesis, teacher):

@@ -23,6 +23,7 @@ from lmray.launcher.supervisor import Call, supervise
 from lmray.launcher.tracker import JobTracker
 from lmray.programs import run_on_one_rank
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import folder_digests
 from lmray.store.storage.store import open_store, run_folder
@@ -129,6 +130,7 @@ def run_as_if_chosen(job, key: str, value: object):
     result = lmray.run(job.changed({key: value}))
     stored = run_folder(job) / "job.yaml"
     stored.write_text(stored.read_text().replace(f"- {key}\n", ""))
+    RunFolder(run_folder(job)).relist(RunFolder.JOB)
     return result
 
 
