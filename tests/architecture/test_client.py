@@ -42,7 +42,7 @@ WITH_FALLBACK = {
     "lmray/launcher/resources.py",
     "lmray/launcher/signals.py",
     "lmray/scheduling/resources/hardware.py",
-    "lmray/store/runs/lease.py",
+    "lmray/store/storage/files.py",
     "lmray/torch_internals.py",
     "lmray/train/guards/peak_memory.py",
 }

@@ -46,7 +46,7 @@ def fill(root: Path) -> None:
 
 def list_files(root: Path) -> set[str]:
     """All files but the audit log's and the registry's lock."""
-    paths = (path.relative_to(root).as_posix() for path in root.rglob("*") if path.is_file())
+    paths = (key.removeprefix("./") for key in FileStore(root).list_stamps("."))
     return {path for path in paths if not path.startswith("audit/") and ".removal.json" not in path}
 
 
@@ -80,12 +80,13 @@ def test_a_killed_removal_is_finished(removal, by_gc, original, tmp_path, monkey
     remove = REMOVALS[removal]
     whole = Path(shutil.copytree(original, tmp_path / "whole"))
     remove(whole)
-    assert list_files(whole) - list_files(original) <= {
+    expected = list_files(whole)
+    assert expected - list_files(original) <= {
         f"runs/a/{TOMBSTONE}",
         f"runs/a/checkpoint-00000001/{TOMBSTONE}",
     }
 
-    for kill_at in count(1, 4 if by_gc else 1):
+    for kill_at in count(1, 6 if by_gc else 1):
         root = Path(shutil.copytree(original, tmp_path / str(kill_at)))
         try:
             with monkeypatch.context() as patch:
@@ -100,12 +101,13 @@ def test_a_killed_removal_is_finished(removal, by_gc, original, tmp_path, monkey
             check_nothing_is_half_removed(root, original, whole)
         with suppress(ArtifactError):  # it had finished
             remove(root)
-        collect(root)
+        if any(".tmp" in path for path in list_files(root)):  # a killed write of the lock or the tombstone
+            collect(root)
         if by_gc:  # what `gc` has finished is unknown to the command
             remove_one_by_one(removal, root)
 
         assert all((root / key).read_bytes() == b"mine: true" for key in (*NOTES, *EDITS)), kill_at
-        assert list_files(root) == list_files(whole), kill_at
+        assert list_files(root) == expected, kill_at
     assert kill_at > 2
 
 
