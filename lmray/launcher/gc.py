@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
+from lmray.job_kinds import is_endpoint
 from lmray.launcher import job_files, records
 from lmray.launcher.records import get_record_key, get_record_name, read_records
 from lmray.launcher.resumption import SUBMITTED_ID, ResumeKey, find_successor, get_work
@@ -53,7 +54,7 @@ def _awaits_resumption(record: JobRecord, namesakes: Sequence[JobRecord]) -> boo
         return False
 
     # A step is resumed with its pipeline, and a team's job is resumed from the team's own record.
-    if record.origin == "pipeline" or (record.origin == "managed" and record.kind != "serve"):
+    if record.origin == "pipeline" or (record.origin == "managed" and not is_endpoint(record.kind)):
         return False
 
     successor = find_successor(record, namesakes)
@@ -93,7 +94,7 @@ def choose_records(stored: Sequence[JobRecord], *, before: float, in_use: Collec
     # An endpoint may have outlived its lost copy. Without the endpoint's record, that copy would be resumed.
     chosen_names = set(map(get_record_name, chosen))
     kept = [record for record in stored if get_record_name(record) not in chosen_names]
-    originals = {record.resumes for record in kept if record.kind == "serve" and record.state == "lost"}
+    originals = {record.resumes for record in kept if is_endpoint(record.kind) and record.state == "lost"}
     if originals.isdisjoint(chosen_names):
         return chosen
     return choose_records(stored, before=before, in_use={*in_use, *originals})

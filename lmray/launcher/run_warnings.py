@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -19,6 +19,7 @@ from lmray.result_details import Details
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import parse_file
 from lmray.store.runs.storage import open_run_storage
+from lmray.store.runs.written import rewrite_file
 from lmray.store.storage.files import to_json
 from lmray.store.storage.store import open_store
 
@@ -81,9 +82,6 @@ def _store_warnings(job: Job, result: Result) -> None:
 
     stored.setdefault("details", {})["warnings"] = Details.from_json(result.details).warnings
     storage = open_run_storage(job)
-    if not storage.is_shared:
-        store.compare_and_swap(key, content, to_json(stored).encode())
-        return
-    with storage.write_lock():
+    with storage.write_lock() if storage.is_shared else nullcontext():  # a bucket's lock would wait out an outage
         if store.get(key) == content:
-            store.put(key, to_json(stored).encode())
+            rewrite_file(store, f"runs/{job.name}", RunFolder.RESULT, to_json(stored).encode())

@@ -20,6 +20,7 @@ from functools import cached_property
 from typing import Literal
 
 from lmray.errors import ArtifactError
+from lmray.job_kinds import is_endpoint
 from lmray.launcher import job_files, records
 from lmray.launcher.gc import list_needed
 from lmray.launcher.removal.reader import Stamp, StoreReader, explain_read_errors
@@ -295,7 +296,7 @@ class References:
         sources = {}
         adapter_records = {}
         for job in list_needed(self.jobs):
-            if job.name in self._ignored and job.kind != "serve":
+            if job.name in self._ignored and not is_endpoint(job.kind):
                 continue
             reason = f"{job.state} job `{job.id}` needs it"
             reference = Reference("job", job.id, reason, f"lmray jobs stop {shlex.quote(job.id)}")
@@ -303,7 +304,7 @@ class References:
             if job.resumes and not job.has_job_file:
                 sources[f"{job_files.FOLDER}/{job.resumes}/{job_files.JOB_FILE}"] = reference
             # A resumed endpoint starts with the versions that it last served.
-            if job.kind == "serve" and (job.state == "lost" or job.resumes):
+            if is_endpoint(job.kind) and (job.state == "lost" or job.resumes):
                 sources[f"endpoints/{job.name}/last-served.json"] = reference
                 adapter_records[reference] = f"endpoints/{job.name}/last-served-adapters.json"
                 sources[adapter_records[reference]] = reference

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
+from lmray.job_kinds import is_endpoint
 from lmray.launcher.removal.reader import StoreReader, explain_read_errors
 from lmray.launcher.removal.references import Reference, References, has_full_model, refuse_if_referenced
 from lmray.launcher.state import JobRecord
@@ -108,7 +109,7 @@ def _list_unaffected_jobs(jobs: Sequence[JobRecord], name: str) -> set[str]:
     def is_own(job: JobRecord) -> bool:
         if job.origin == "pipeline":
             return job.name.rpartition(".")[0] in (name, pipeline)
-        return (job.name == name and job.kind != "serve") or (job.name == pipeline and job.kind == "pipeline")
+        return (job.name == name and not is_endpoint(job.kind)) or (job.name == pipeline and job.kind == "pipeline")
 
     def get_time(job: JobRecord) -> float:
         return job.submitted_at or job.created_at

@@ -13,6 +13,7 @@ import pytest
 from lmray.context import Result
 from lmray.launcher.run_warnings import add_warnings
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.runs.written import RunFiles, rewrite_file
 from lmray.store.storage.files import write_lock
 from lmray.store.storage.store import open_store
 
@@ -51,13 +52,16 @@ def confirm(monkeypatch):
 def test_run_shows_the_warnings_that_were_only_logged(cli, registry):
     job = SimpleNamespace(name="first", storage=None)
     result = Result("succeeded", "runs/first", seconds=2.0)
-    registry.store.put("runs/first/result.json", json.dumps(result.to_json()).encode())
+    content = json.dumps(result.to_json()).encode()
+    registry.store.put("runs/first/written.json", b'{"files": {}}')
+    rewrite_file(registry.store, "runs/first", "result.json", content)
 
     add_warnings(job, replace(result, seconds=3.0), ["of an attempt whose result is gone"])
     add_warnings(job, result, ["the disk is nearly full"])
 
     shown = cli("runs", "show", "first").out
     assert "the disk is nearly full" in shown and "is gone" not in shown
+    assert "result.json" not in RunFiles(registry.store, "runs/first").kept
 
 
 def test_runs_are_listed_and_shown(cli, registry):
