@@ -200,7 +200,7 @@ class Model:
             folder: A new or empty folder on this machine.
             format: `hf`, the default, and `gguf` merge an adapter into its base model. `peft` and `gguf-lora` write
                 only the adapter.
-            dtype: The dtype of the weights: `auto` (unchanged), `float32` or `bfloat16`.
+            dtype: The dtype of the weights: `float32`, `bfloat16`, or `auto`: unchanged, unless a merge needs float32.
             quantize: `fp8`, `w8a8` or `w4a16` for vLLM, or a GGUF type such as `q4_k_m`.
         """
         version = self._require_version("exported")

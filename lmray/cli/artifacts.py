@@ -232,7 +232,9 @@ def export(
             "Default: hf; for an adapter with --push, peft."
         ),
     ] = None,
-    dtype: Annotated[str, typer.Option(help="Weight dtype: auto (unchanged), float32 or bfloat16.")] = "auto",
+    dtype: Annotated[
+        str, typer.Option(help="Weight dtype: float32, bfloat16, or auto: unchanged, unless a merge needs float32.")
+    ] = "auto",
     gguf_type: Annotated[
         str, typer.Option(help="Weight type of a GGUF file: auto (unchanged), f32, f16, bf16, q8_0 or q4_k_m.")
     ] = "auto",

@@ -74,6 +74,7 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
 
     from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
     from lmray.inference.protocol.trained import CallDefaults, TrainedVersion
+    from lmray.models.merge_rounding import keep_merged_update
     from lmray.models.precision import resolve_dtype
     from lmray.scheduling.resources.cuda import check_cuda
 
@@ -84,7 +85,7 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
         check_cuda()
     except CapacityError as error:
         print_stderr(f"running on the CPU: {error}")
-    dtype, _ = resolve_dtype("auto", device)
+    dtype, _ = resolve_dtype(keep_merged_update("auto", model.folder), device)
     start = _start_embedder if model.saved.has_head else _start_language_model
     engine, version = start(model, dtype, device)
     with asyncio.Runner() as runner:
@@ -233,6 +234,8 @@ def _open_target(source: str, ref: str, *, trust_remote_code: bool) -> OpenedMod
 
     registry = Artifacts(open_store())
     saved = SavedModel.from_artifact(registry, registry.find(ref), trust_remote_code=trust_remote_code)
+    if model.has_other_merge(saved.base):
+        return open_saved_model(saved)
     suggested = saved.base.source if saved.is_adapter else "artifact"
     saved.check_adapter_of(model.source, model.digest, hint=f"lmray chat {suggested}:{ref}")
 

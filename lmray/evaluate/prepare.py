@@ -225,7 +225,7 @@ def _turn_off_thinking(
         spec = job.model.model_copy(update={"chat_template_kwargs": NO_THINKING})
         line = "chosen     model.chat_template_kwargs: {enable_thinking: false}; no row has reasoning"
         job = record_choices(job, job.model_copy(update={"model": spec}), [line])
-        base = find_job_model(job)
+        base = base.without_chat().with_chat(job.model.chat, trust_remote_code=job.model.trust_remote_code)
 
     models = dict(resolved)
     for target in job.local_targets:

@@ -67,6 +67,7 @@ from lmray.models.loading.adapters import ResolvedAdapter
 from lmray.models.loading.load import get_stop_token_ids, read_stop_token_ids
 from lmray.models.loading.opened import attach_adapter
 from lmray.models.loading.source import ResolvedModel
+from lmray.models.merge_rounding import keep_merged_update
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.head import DecisionHead
 from lmray.models.pooling.pooler import Pooler
@@ -325,7 +326,7 @@ def _evaluate_on_model(
     folder: Path,
 ) -> dict[str, TargetResult]:
     adapters = [find_target_adapter(job, target.adapter, resolved) for target in targets]
-    dtype, _ = resolve_dtype(job.model.dtype, ctx.device)
+    dtype, _ = resolve_dtype(keep_merged_update(job.model.dtype, resolved.folder), ctx.device)
     if job.evaluate.is_pooling:
         labels = [target.label for target in targets]
         return dict.fromkeys(labels, _evaluate_retrieval(resolved, dtype, job, prepared.held_out, ctx, labels[0]))
@@ -406,7 +407,7 @@ def _select_on_model(
     job: EvaluateJob, prepared: PreparedEvaluation, resolved: ResolvedModel, adapters: Adapters, ctx: RunContext
 ) -> Generator[EvaluateFn]:
     """Loads the model with all `adapters`, and activates one after the other."""
-    dtype, _ = resolve_dtype(job.model.dtype, ctx.device)
+    dtype, _ = resolve_dtype(keep_merged_update(job.model.dtype, resolved.folder), ctx.device)
     opened = open_target_model(job, resolved, prepared.model)
     model: Any = opened.load_weights(dtype, device=ctx.device, quantization=job.model.quantization)
     enable_feature_cache(model, resolved.digest, dtype, job.model.quantization)
@@ -433,7 +434,7 @@ def _select_on_engine(
     """Selects one of `adapters` after the other on the job's engine. The tasks get a model without weights."""
     engine = resolve_engine(job)
     opened = open_target_model(job, resolved, prepared.model)
-    dtype, _ = resolve_dtype(job.model.dtype, ctx.device)
+    dtype, _ = resolve_dtype(keep_merged_update(job.model.dtype, resolved.folder), ctx.device)
     empty = opened.load_empty(dtype)
     quantization = job.model.quantization
     load = partial(load_opened_model, engine, opened, dtype=dtype, device=ctx.device, quantization=quantization)

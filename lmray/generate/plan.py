@@ -148,7 +148,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         turn_off_thinking(job, limits)
     job = limits.apply(job)
     if "model.chat_template_kwargs" in limits.values:
-        model = find_job_model(job)
+        model = model.without_chat().with_chat(job.model.chat, trust_remote_code=job.model.trust_remote_code)
 
     tokenizer = load_tokenizer(model.folder, chat=needs_template, trust_remote_code=job.model.trust_remote_code)
     decider = None

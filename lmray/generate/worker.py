@@ -40,6 +40,7 @@ from lmray.job.synthesize import has_server_teacher
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.source import format_version
+from lmray.models.merge_rounding import keep_merged_update
 from lmray.models.precision import resolve_dtype
 from lmray.scheduling.resources.hardware import limit_onednn_cache
 from lmray.store.storage.store import run_folder
@@ -210,7 +211,7 @@ def open_shard_store(job: BatchJob, plan: GeneratePlan) -> ShardStore:
 
 
 def _start_engine(job: BatchJob, prepared: PreparedGeneration, *, device: str, threads: int) -> Engine:
-    dtype, _ = resolve_dtype(job.model.dtype, device)
+    dtype, _ = resolve_dtype(keep_merged_update(job.model.dtype, prepared.model.folder), device)
     opened = prepared.model.open(trust_remote_code=job.model.trust_remote_code, rope_scaling=job.model.rope_scaling)
     model = load_opened_model(job.engine, opened, dtype=dtype, device=device, quantization=job.model.quantization)
     if job.engine.needs_weights:

@@ -16,6 +16,7 @@ from lmray.common.redaction import shorten_urls
 from lmray.config import Config, OmitFromRunKey, dump
 from lmray.config.annotations import find_annotated, join_place, walk_fields
 from lmray.errors import RunChangedError, RunConflictError
+from lmray.models.merge_rounding import ROUNDED
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
@@ -66,7 +67,7 @@ class _Comparison:
                 if any(self.find_differences(old_item, new_item, f"{key}.{index}")):
                     yield key
                     return
-        elif not _is_pinned(before, now):
+        elif not _is_pinned(before, now) and not _is_kept_merge(key, before, now):
             yield key
 
     def _is_new_field(self, before: Mapping[str, Any], key: str, name: str) -> bool:
@@ -96,6 +97,11 @@ def _is_pinned(before: object, now: object) -> bool:
     old = _ARTIFACT.fullmatch(before)
     new = _ARTIFACT.fullmatch(now)
     return bool(old and new and old["name"] == new["name"] and bool(old["version"]) != bool(new["version"]))
+
+
+def _is_kept_merge(key: str, before: object, now: object) -> bool:
+    """A resumed job names the rounded merge that its run began on. The digest of the model decides here too."""
+    return key.endswith(".revision") and before is None and now == ROUNDED
 
 
 def differs_only_in_sources(stored: Config, job: Config, *, ignore: Collection[str]) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
@@ -23,13 +24,14 @@ from lmray.config.annotations import HoldsCode, Place, find_annotated, join_plac
 from lmray.config.paths import SOURCE_PREFIXES, exists_in
 from lmray.config.plugin_source import hash_code
 from lmray.data.spec import DataSource, PromptSource
-from lmray.errors import ArtifactError, ConfigError, RunChangedError
+from lmray.errors import ArtifactError, ConfigError, LmrayError, RunChangedError
 from lmray.job.base import Job
 from lmray.job.federate import FederateJob
 from lmray.job.generate import BatchRequests, GenerateJob
 from lmray.job.pipeline import Export, Promotion
 from lmray.job.sweep import SweepJob
 from lmray.models.builtin import BUILTIN_MODELS
+from lmray.models.merge_rounding import ROUNDED, WIDENED
 from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.archive import RESTART_HINT
@@ -396,4 +398,36 @@ def keep_resolved_versions(job: AnyJob, folder: Path | None = None) -> AnyJob:
         logger.warning("%s; `--restart` starts from scratch with the new version", found)
         if one.field != "adapter":  # batch inference takes the versions of its adapters from its plan
             changes[one.field] = pinned
+    return job.changed(changes) if changes else job
+
+
+def keep_rounded_merges(job: AnyJob, folder: Path) -> AnyJob:
+    """`job` with the rounded merge of each adapter that the run in `folder` began on, where a new run gets float32."""
+    fields = ("model.source", "teacher.source")
+    merged = [one for one in list_inputs(job) if one.category == "artifact" and one.field.endswith(fields)]
+    if not merged:
+        return job
+    patterns = (RunFolder.PLAN, f"trials/*/{RunFolder.PLAN}", f"sites/*/*/{RunFolder.PLAN}")
+    models = []
+    for pattern in patterns:
+        for path in folder.glob(pattern):
+            with suppress(ArtifactError, KeyError, TypeError):  # the run's own check names a corrupt plan
+                model = read_json(path, hint=RESTART_HINT)["model"]
+                models += [model, model["teacher"]] if model.get("teacher") else [model]
+    rounded = {model.get("source") for model in models if model.get("revision") != WIDENED}
+    if not rounded:
+        return job
+
+    from lmray.models.loading.source import find_model
+
+    training = job.job if isinstance(job, SweepJob | FederateJob) else job
+    trust_remote_code = getattr(getattr(training, "model", None), "trust_remote_code", False)
+    changes = {}
+    for one in merged:
+        with suppress(LmrayError):  # the plan reports it, and a finished run needs its model no more
+            model = find_model(
+                one.source, one.revision, storage=job.storage, trust_remote_code=trust_remote_code, weights=False
+            )
+            if one.revision is None and model.revision == WIDENED and model.source in rounded:
+                changes[one.field.removesuffix("source") + "revision"] = ROUNDED
     return job.changed(changes) if changes else job

@@ -2,17 +2,22 @@
 
 Small models often tie their input and output embeddings. If an adapter changes them differently, they are untied first,
 and the merged model has `tie_word_embeddings: false`.
+
+Shapes: S sampled values of a weight; T tokens; I inputs of a layer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
 from lmray.models.layers import find_decoder_layers
+from lmray.models.merge_rounding import MIN_KEPT, MergeRounding, RoundingMeter, sample_values
 from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer, LoraLinear
 from lmray.models.pooling.spec import get_pooling_task
 from lmray.models.precision import cast_weights
@@ -26,6 +31,8 @@ PEFT_WRAPPERS = (BaseTunerLayer, AuxiliaryTrainingWrapper)
 NUM_PROBE_TOKENS = 24
 TOLERANCE = 1e-3
 """Maximum logit difference, relative to the largest logit: both models are float32, but sum in a different order."""
+MAX_ROUNDING = 2**-7
+"""The most that rounding to 16 bits changes a weight, as a fraction of it."""
 
 
 class MergeMismatchError(ValueError):
@@ -55,10 +62,14 @@ def compute_probe_logits(model: Any) -> torch.Tensor:
 
 def check_probe_logits(merged: HFModel, expected: torch.Tensor) -> None:
     """Raises MergeMismatchError unless `merged` gives the unmerged model's `compute_probe_logits`."""
+    _check_close(compute_probe_logits(merged), expected, "its logits")
+
+
+def _check_close(outputs: torch.Tensor, expected: torch.Tensor, name: str) -> None:
     min_scale = 1.0 if expected.numel() == 1 else 1e-6  # a reranker's only logit may be near zero by chance
-    error = float((compute_probe_logits(merged) - expected).abs().max() / expected.abs().max().clamp(min=min_scale))
+    error = float((outputs - expected).abs().max() / expected.abs().max().clamp(min=min_scale))
     if not error <= TOLERANCE:
-        raise MergeMismatchError(f"its logits differ by {error:.1%} from the unmerged model's")
+        raise MergeMismatchError(f"{name} differ by {error:.1%} from the unmerged model's")
 
 
 def merge_adapter(attached: PeftModel) -> Any:
@@ -74,8 +85,8 @@ def merge_adapter(attached: PeftModel) -> Any:
 
 
 def merge_and_round(attached: PeftModel, dtype: torch.dtype) -> Any:
-    """`merge_adapter` for the finalizers of plug-ins, unverified: merges in float32 and rounds once, to `dtype`. A LoRA
-    layer is float32 only while it is merged, since the whole model would not fit on its GPU."""
+    """`merge_adapter` for the finalizers of plug-ins, which `TrialMerge` checks: merges in float32 and rounds once, to
+    `dtype`. A LoRA layer is float32 only while it is merged, since the whole model would not fit on its GPU."""
     for layer in find_decoder_layers(attached):
         for name, module in list(layer.named_modules()):
             if type(module) is LoraLinear:
@@ -85,6 +96,92 @@ def merge_and_round(attached: PeftModel, dtype: torch.dtype) -> Any:
         if isinstance(module, PEFT_WRAPPERS):
             module.float()  # type: ignore[attr-defined]
     return cast_weights(merge_adapter(attached), dtype)
+
+
+@dataclass(frozen=True)
+class _SampledWeight:
+    shape: torch.Size
+    before_S: torch.Tensor
+    merged_S: torch.Tensor
+
+
+class TrialMerge:
+    """Samples of an adapter's exact merge, for a model that a plug-in will merge in its own way. The model is left as
+    it was, and only one of its layers is float32 at a time.
+
+    Raises:
+        MergeMismatchError: A merged layer has other outputs than the unmerged layer.
+    """
+
+    def __init__(self, attached: PeftModel):
+        self._weights: dict[str, _SampledWeight] = {}
+        for name, module in attached.eval().get_base_model().named_modules():
+            if isinstance(module, BaseTunerLayer) and not module.merged:
+                with _borrow_in_float32(module):
+                    self._merge_layer(name.replace(".base_layer", ""), module)
+
+    @torch.no_grad()
+    def _merge_layer(self, name: str, layer: Any) -> None:
+        base = layer.get_base_layer()
+        weights = dict(base.named_parameters())
+        before = {key: sample_values(weight) for key, weight in weights.items()}
+
+        # A hook inside the layer, such as a pruning mask, would not apply alike to both forms.
+        has_hooks = any(module._forward_hooks or module._forward_pre_hooks for module in layer.modules())
+        if isinstance(base, nn.Linear) and not has_hooks:
+            inputs_TI = torch.randn(NUM_PROBE_TOKENS, base.in_features, generator=torch.Generator().manual_seed(0))
+            inputs_TI = inputs_TI.to(base.weight.device)
+            expected = layer(inputs_TI)
+            layer.merge(safe_merge=True)
+            _check_close(base(inputs_TI), expected, f"the outputs of `{name}`")
+        else:
+            layer.merge(safe_merge=True)
+
+        for key, weight in weights.items():
+            merged_S = sample_values(weight)
+            if not torch.equal(merged_S, before[key]):
+                self._weights[f"{name}.{key}"] = _SampledWeight(weight.shape, before[key], merged_S)
+
+    def measure_rounding(self, dtype: torch.dtype) -> MergeRounding:
+        meter = RoundingMeter(dtype)
+        for weight in self._weights.values():
+            meter.add_samples(weight.before_S, weight.merged_S, weight.merged_S, weight.shape.numel())
+        return meter.summarize()
+
+    def check_result(self, model: nn.Module, dtype: torch.dtype) -> None:
+        """Raises MergeMismatchError if `model` has lost more of the update than rounding to `dtype` explains.
+
+        A weight that has another name or shape, or has moved further than a merge moves it, is the plug-in's own work.
+        """
+        found = RoundingMeter(dtype)
+        expected = RoundingMeter(dtype)
+        for name, result in model.named_parameters():
+            weight = self._weights.get(name)
+            if weight is None or result.shape != weight.shape:
+                continue
+            result_S = sample_values(result)
+            limit = 2 * (weight.merged_S - weight.before_S).norm() + MAX_ROUNDING * weight.before_S.norm()
+            if (result_S - weight.before_S).norm() <= limit:
+                found.add_samples(weight.before_S, weight.merged_S, result_S, result.numel())
+                expected.add_samples(weight.before_S, weight.merged_S, weight.merged_S, result.numel())
+
+        kept = found.summarize().kept
+        if kept < expected.summarize().kept - (1 - MIN_KEPT):
+            raise MergeMismatchError(f"it keeps only about {kept:.0%} of the adapter's change to the weights")
+
+
+@contextmanager
+def _borrow_in_float32(layer: Any) -> Iterator[None]:
+    """Within the block, PEFT's `layer` has float32 copies of its weights, and may be merged."""
+    originals = {parameter: parameter.data for parameter in layer.parameters()}
+    for parameter in originals:
+        parameter.data = parameter.data.to(torch.float32, copy=True)
+    try:
+        yield
+    finally:
+        layer.merged_adapters.clear()
+        for parameter, data in originals.items():
+            parameter.data = data
 
 
 def has_tied_weights(model: nn.Module) -> bool:

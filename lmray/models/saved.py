@@ -19,6 +19,7 @@ from lmray.config import dump
 from lmray.errors import ArtifactError
 from lmray.models.call import ModelCall
 from lmray.models.chat import CALL_FILES, DECISION_FILE, DEFAULT_CHAT, HEAD_FILE, ChatSettings
+from lmray.models.merge_rounding import ROUNDED
 from lmray.models.pooling.layout import MODULES
 from lmray.models.pooling.spec import TOKENIZER, PoolingTask, infer_pooling_task
 from lmray.models.rope import RopeScaling
@@ -117,6 +118,8 @@ class SavedBase:
         """Raises ArtifactError for the adapter `where`, unless this is `source`, whose weights have `digest`."""
         if self.digest != digest:
             found = f"was trained on `{self.source}` ({str(self.digest)[:12]})"
+            if self.source == source and source.startswith("artifact:") and self.revision is None:
+                hint = f"set `model.revision={ROUNDED}`, which is the merge that it was trained on"
             raise ArtifactError(where, found, allowed=f"adapters of `{source}` ({digest[:12]})", hint=hint)
 
     def to_model_section(self) -> dict[str, Any]:

@@ -28,10 +28,11 @@ class ModelSpec(ShortSection):
     `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, or `artifact:NAME[@STAGE|@VERSION]` for a registered full model or a
     registered adapter merged into its base model."""
     revision: str | None = None
-    """Commit, tag or branch of a Hub id; must stay empty for the other sources."""
+    """Commit, tag or branch of a Hub id. For an adapter as `artifact:NAME`, `rounded` keeps the merge in the base
+    model's dtype, even if that loses the update. Must stay empty for the other sources."""
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
     """Dtype of the weights. `auto`: bfloat16 if the device has native bf16, else float32; training on a T4 or V100 uses
-    float16 with loss scaling."""
+    float16 with loss scaling. A merged model whose update 16 bits would round away gets float32."""
     quantization: Literal["nf4", "int8"] | None = None
     """Quantization of the frozen linear layers to 4 or 8 bits (QLoRA), for training and evaluation. Trainable weights
     are not quantized; an export merges them into the original weights."""

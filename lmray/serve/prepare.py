@@ -23,6 +23,7 @@ from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob, find_own_adapter
 from lmray.models.chat import HEAD_FILE
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
+from lmray.models.merge_rounding import needs_float32
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
 from lmray.models.saved import SavedBase, SavedModel
@@ -409,6 +410,9 @@ def _prepare_base(
     if pinned is not None:
         job = job.model_copy(update={"model": job.model.model_copy(update=pinned)})
     base = find_job_model(job, _get_chat_adapters(job))
+    if job.resources.num_gpus and job.model.dtype == "auto" and needs_float32(base.folder):
+        # The engine and its sizes are chosen for the dtype that the replicas will load.
+        job = job.model_copy(update={"model": job.model.model_copy(update={"dtype": "float32"})})
     pooling = _plan_pooling(job, base)
     tokenizer = load_tokenizer(base.folder, chat=pooling is None)
     decider = None
@@ -677,7 +681,7 @@ def _plan_merged_source(source: str, stage: str, plan: ServePlan) -> ServePlan:
     overrides["rope_scaling"] = None  # in the weights' config
     overrides["tokenizer_class"] = get_tokenizer_class_name(load_tokenizer(model.folder, chat=False))  # the adapter's
     overrides["gpu_defaults"] = plan.gpu_defaults and plan.gpu_defaults.for_merged
-    return replace(plan, source=model.source, revision=None, digest=model.digest, stage=stage, **overrides)
+    return replace(plan, source=model.source, revision=model.revision, digest=model.digest, stage=stage, **overrides)
 
 
 def _pin_source(model: ResolvedModel) -> str:

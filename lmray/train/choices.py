@@ -16,7 +16,7 @@ from lmray.config.tree import get_value
 from lmray.errors import ArtifactError
 from lmray.job import FederateJob, Job, SweepJob, TrainJob
 from lmray.job.choices import choose_rows, has_stored_rows
-from lmray.job.inputs import RESUMED_KINDS, keep_resolved_versions
+from lmray.job.inputs import RESUMED_KINDS, keep_resolved_versions, keep_rounded_merges
 from lmray.job.space import MODEL_KEY
 from lmray.job.stored import StoredJob, has_key, keep_chosen_values, list_written_keys, read_stored_job
 from lmray.job.sweep import MODEL_NEEDS
@@ -29,12 +29,13 @@ AWAITED_FIELDS = ("method", "data.eval", "evaluate.tasks", "train.eval_steps")
 
 
 def resume_job(job: AnyJob, folder: Path | None = None) -> AnyJob:
-    """Returns `job` as it runs: with the values of `complete_job`, and with the versions that its stored run began
-    with, if there is one. `folder` is the run's folder, if the caller has pulled it."""
+    """Returns `job` as it runs: with the values of `complete_job`, and with the versions and merges that its stored
+    run began with, if there is one. `folder` is the run's folder, if the caller has pulled it."""
     if job.kind not in RESUMED_KINDS:
         return job
     folder = folder or pull_run_folder(job)
-    return keep_resolved_versions(complete_job(job, folder), folder)
+    job = keep_resolved_versions(complete_job(job, folder), folder)
+    return keep_rounded_merges(job, folder)
 
 
 def complete_job(job: AnyJob, folder: Path | None = None) -> AnyJob:

@@ -12,6 +12,8 @@ from lmray.components.adapters.lora import Lora
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.space import MODEL_KEY
+from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
+from lmray.models.merge_rounding import ROUNDED
 from lmray.models.saved import SavedBase, SavedModel
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.storage.store import open_store
@@ -38,14 +40,17 @@ def find_initial_adapter(job: TrainJob) -> Artifact | None:
 
 
 def list_inherited_values(job: TrainJob) -> dict[str, Any]:
-    """The values, by dotted key, in which `job` differs from the rank, the scale and the chat format of its initial
-    adapter."""
+    """The values, by dotted key, in which `job` differs from the rank, the scale, the chat format and the merged
+    base model of its initial adapter."""
     if (artifact := find_initial_adapter(job)) is None or (base := SavedBase.needed_by(artifact)) is None:
         return {}
     folder = Artifacts(open_store(job.storage)).checkout(artifact)
     stored = json.loads((folder / "adapter_config.json").read_text(encoding="utf-8"))
 
     values = {f"{MODEL_KEY}.{name}": value for name, value in base.chat.to_record().items()}
+    is_on_artifact = job.model.revision is None and job.model.source.startswith(ARTIFACT_PREFIX)
+    if is_on_artifact and find_job_model(job).has_other_merge(base):
+        values[f"{MODEL_KEY}.revision"] = ROUNDED
     for name in SCALE_FIELDS:
         if stored.get(name) and stored[name] != getattr(job.adapter, name):
             values[f"adapter.{name}"] = stored[name]

@@ -192,6 +192,7 @@ class ModelFinalizer(Protocol):
         Args:
             adapted: The unsharded model with its adapter. It must not be used after this call.
             dtype: The dtype to which the weights are rounded. The result still holds them in the dtype of `adapted`.
+                Both are float32 if 16 bits would round the adapter's update away.
         """
         ...
 

@@ -13,6 +13,7 @@ from lmray.inference.engines.base import EngineConfig
 from lmray.models.loading.hub_models import list_shards, read_headers
 from lmray.models.loading.load import load_config
 from lmray.models.loading.quantization import get_stored_settings
+from lmray.models.merge_rounding import FLOAT32_REASON, needs_float32
 from lmray.models.pooling.spec import find_pooling_task
 from lmray.models.precision import choose_common_dtype
 from lmray.models.shape import DTYPE_BYTES, read_shape
@@ -44,6 +45,9 @@ def estimate_footprint(
     gpus = job.resources.num_gpus
     trust_remote_code = job.model.trust_remote_code
     planned, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
+    if job.model.dtype == "auto" and needs_float32(folder):
+        planned = "float32"
+        reason = FLOAT32_REASON
     dtype = planned
     num_gpus = 1
     pooling = engine.choose_pooling(folder, job.model.source) if engine is not None else None

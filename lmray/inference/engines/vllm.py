@@ -26,6 +26,7 @@ from lmray.inference.engines._vllm.arguments import (
 from lmray.inference.engines._vllm.installation import Installation, find_installation
 from lmray.inference.engines.base import Engine, EngineConfig, Placement
 from lmray.models.architectures import get_architecture
+from lmray.models.merge_rounding import FLOAT32_KEY, FLOAT32_REASON
 from lmray.models.pooling.spec import PoolingTask, find_pooling_task, get_pooling_task
 
 if TYPE_CHECKING:
@@ -100,6 +101,9 @@ class Vllm(EngineConfig):
     def choose_gpu_dtype(self, dtype: str, config: PreTrainedConfig) -> tuple[str, str]:
         if dtype != "float32" or not self.max_adapters or get_pooling_task(config):
             return dtype, ""
+        if getattr(config, FLOAT32_KEY, False):
+            hint = "set `engine.max_adapters=0`, or use `engine: native`"
+            raise ConfigError("model.dtype", f"vLLM's LoRA kernels need 16 bits, and {FLOAT32_REASON}", hint=hint)
         if not get_architecture(config.model_type).vllm_float16:
             problem = f"vLLM's LoRA kernels need float16 or bfloat16, and it refuses float16 for `{config.model_type}`"
             hint = "use GPUs with bfloat16, or set `engine.max_adapters=0` and serve adapters with `merged: true`"

@@ -63,6 +63,7 @@ def export(
     trust_remote_code: bool = False,
     copy_base: bool = True,
     with_system_message: bool = True,
+    may_widen: bool = True,
 ) -> Fidelity | None:
     """Writes `artifact` to the folder `target`, atomically.
 
@@ -75,6 +76,8 @@ def export(
     puts the base model beside `target` if transformers cannot load it by name; see `name_base`. The config and the
     tokenizer are the base model's own files, with the changes of the job; see `restore_base_files`. Without
     `with_system_message`, no file holds the system message that the version records; see `remove_system_message`.
+    With `may_widen`, a merge whose update the base model's dtype would round away is written in float32, unless `dtype`
+    or `gguf_type` names a type.
 
     Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, a base model that is missing
     or has changed since training, or a quantized file that is far from the original; CapacityError if `gguf_type` needs
@@ -102,7 +105,8 @@ def export(
             copy_into = target.absolute().parent if copy_base else None
             _write_adapter(artifacts, artifact, written, copy_into, progress, trust_remote_code=trust_remote_code)
         elif saved.is_adapter or dtype != "auto":
-            _write_full_model(open_saved_model(saved, for_merge=True), artifact, written, dtype, progress)
+            opened = open_saved_model(saved, for_merge=True)
+            _write_full_model(opened, artifact, written, dtype, progress, may_widen=may_widen)
         else:
             _copy_files(artifacts.checkout(artifact), written, artifact, progress)
             save_prompts(written, {})  # an embedder, such as an imported one, may lack `document`
@@ -189,22 +193,25 @@ def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type:
 
 
 def _write_full_model(
-    opened: OpenedModel, artifact: Artifact, target: Path, dtype: str, progress: ProgressCallback, gguf_type: str = ""
+    opened: OpenedModel,
+    artifact: Artifact,
+    target: Path,
+    dtype: str,
+    progress: ProgressCallback,
+    *,
+    may_widen: bool,
+    final_dtype: str | None = None,
 ) -> None:
-    """Writes a full model in `dtype`, perhaps for a file of `gguf_type`; an adapter is merged into its base model."""
-    final_dtype = "float16" if gguf_type == "f16" else None
+    """Writes a full model in `dtype`; an adapter is merged into its base model. With `may_widen`, the dtype `auto`
+    becomes float32 if rounding would lose the update. For `final_dtype`, see `write_merged`."""
     rounding = opened.write_merged(target, dtype=dtype, final_dtype=final_dtype, progress=progress)
-    rounding.warn_if_lossy(
-        f"artifact `{artifact.ref}`", hint=_suggest_lossless_export(artifact.ref, gguf=bool(gguf_type))
-    )
-
-
-def _suggest_lossless_export(ref: str, *, gguf: bool = False) -> str:
-    """The hint for an adapter whose update is rounded away. It is a whole command, since jobs export too."""
-    command = f"lmray artifacts export {ref} merged-float32"
-    if gguf:
-        return f"`{command} --format gguf --gguf-type f32` keeps all of it, and so does `--format gguf-lora`"
-    return f"`{command} --dtype float32` keeps all of it, if it is loaded in float32; or use the adapter unmerged"
+    if rounding.is_lossy and may_widen and dtype == "auto":
+        logger.info("note: %s is written in float32, since %s; load it in float32 too", artifact.ref, rounding)
+        shutil.rmtree(target)
+        opened.write_merged(target, is_widened=True, progress=progress)
+    else:
+        hint = f"`lmray artifacts export {artifact.ref} merged-float32` takes a type that keeps it"
+        rounding.warn_if_lossy(f"artifact `{artifact.ref}`", hint=hint)
 
 
 def _write_gguf_adapter(opened: OpenedModel, artifact: Artifact, target: Path, type: str) -> None:
@@ -241,7 +248,8 @@ def _write_gguf(
     if opened.adapter is not None:
         model = target.with_name("model")
         dtype = {"auto": "auto", "bf16": "bfloat16"}.get(type, "float32")
-        _write_full_model(opened, artifact, model, dtype, progress, type)
+        final_dtype = "float16" if type == "f16" else None
+        _write_full_model(opened, artifact, model, dtype, progress, may_widen=True, final_dtype=final_dtype)
     target.mkdir()
     file = target / f"{artifact.name}.gguf"
     write_gguf(model, file, type=type, name=artifact.name, progress=progress)

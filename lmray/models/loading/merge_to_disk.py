@@ -34,7 +34,7 @@ from lmray.models.merge_in_memory import (
     merge_and_verify,
     untie_embeddings,
 )
-from lmray.models.merge_rounding import MergeRounding, RoundingMeter, sample_values
+from lmray.models.merge_rounding import MergeRounding, RoundingMeter, require_float32, sample_values
 from lmray.models.peft_internals import BaseTunerLayer, ParamWrapper, TrainableTokensWrapper
 from lmray.models.pooling.spec import PoolingTask
 from lmray.models.quiet import quiet
@@ -77,6 +77,7 @@ def write_merged(
     pooling: PoolingTask | None = None,
     as_classifier: bool = False,
     final_dtype: str | None = None,
+    is_widened: bool = False,
     progress: ProgressCallback = ignore_progress,
 ) -> MergeRounding:
     """Writes the model in `base`, with `rope_scaling` and with `adapter` merged in (None: no adapter), to `target`.
@@ -87,11 +88,14 @@ def write_merged(
     does not match the base model, or contains NaN or infinity.
 
     With `as_classifier`, the adapter holds a score head, and a sequence classifier is written. With `pooling`, the
-    model is an embedder or a reranker, whose other modules the caller copies.
+    model is an embedder or a reranker, whose other modules the caller copies. With `is_widened`, the model is written
+    in float32 whatever `dtype` is, and its config says that it needs float32.
 
     Returns how much of the adapter's update is left in `dtype`, or in the `final_dtype` to which the caller will round
-    the files, if that is coarser. The caller warns of a loss, because the remedy depends on what the model is for.
+    the files, if that is coarser. The caller mends a loss, because the remedy depends on what the model is for.
     """
+    if is_widened:
+        dtype = "float32"
     with quiet():
         config = load_config(base, trust_remote_code=trust_remote_code, pooling=pooling)
         written_dtype = (config.dtype or torch.float32) if dtype == "auto" else getattr(torch, dtype)
@@ -107,6 +111,8 @@ def write_merged(
         if dtype == "auto" and written_dtype != torch.float32:  # such as the decay rates of a hybrid's recurrent layers
             in_float32 = StoredWeights(lazy.model, base).list_float32()
 
+        if is_widened:
+            require_float32(lazy.model.config)
         if as_classifier:
             add_score_head(lazy.model)
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from lmray.errors import ArtifactError
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.lora_format import PREFIX, WEIGHTS
-from lmray.models.merge_rounding import MergeRounding
+from lmray.models.merge_rounding import MergeRounding, keep_merged_update
 from lmray.models.pooling.spec import PoolingTask
 from lmray.models.rope import RopeScaling
 from lmray.models.saved import SavedModel
@@ -61,6 +61,7 @@ class OpenedModel:
         from lmray.models.precision import resolve_dtype
 
         trust_remote_code = self.saved.trust_remote_code
+        dtype = keep_merged_update(dtype, self.folder)
         if self.saved.task == "reward":
             folder = fetch_weights(self.folder)
             return load_classifier(folder, device=device, dtype=dtype, trust_remote_code=trust_remote_code)
@@ -125,6 +126,7 @@ class OpenedModel:
         *,
         dtype: str = "auto",
         final_dtype: str | None = None,
+        is_widened: bool = False,
         progress: ProgressCallback = ignore_progress,
     ) -> MergeRounding:
         """Writes a full model in `dtype` to `target`, with the adapter merged in; see `write_merged`."""
@@ -139,6 +141,7 @@ class OpenedModel:
             target,
             dtype=dtype,
             final_dtype=final_dtype,
+            is_widened=is_widened,
             rope_scaling=self.rope_scaling,
             trust_remote_code=self.saved.trust_remote_code,
             progress=progress,

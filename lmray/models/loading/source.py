@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -27,7 +27,7 @@ from lmray.models.chat import CALL_FILES, DECISION_FILE, DEFAULT_CHAT, HEAD_FILE
 from lmray.models.loading.bucket_models import open_bucket_model, open_registered_model
 from lmray.models.loading.hub_models import HubModel, download_model, fetch_weights, list_shards
 from lmray.models.loading.opened import OpenedModel
-from lmray.models.merge_rounding import MergeRounding
+from lmray.models.merge_rounding import ROUNDED, WIDENED, MergeRounding, needs_float32
 from lmray.models.rope import RopeScaling
 from lmray.models.saved import BFLOAT16_DIGESTS, GGUF_CONFIGS, SavedBase, SavedModel
 from lmray.models.spec import ModelSpec
@@ -67,7 +67,8 @@ class ResolvedModel:
     source: str
     """The model's source as written in the job; an artifact is pinned to its version."""
     revision: str | None
-    """The commit of a Hub model."""
+    """The commit of a Hub model. For a merged adapter, `ROUNDED` if that was asked for, or else `WIDENED` if the model
+    needs float32."""
     folder: Path
     """Holds `config.json`, safetensors weights and the tokenizer. A remote model's weights may be missing until
     `lmray.models.loading.hub_models.fetch_weights` is called, as `load_model` does."""
@@ -104,6 +105,10 @@ class ResolvedModel:
         origin = self.origin or self.folder
         return replace(self, folder=built.folder, chat=built.chat, token_ids=built.token_ids, origin=origin)
 
+    def has_other_merge(self, base: SavedBase) -> bool:
+        """Whether this is a merge in float32, and `base` the rounded merge of the same version."""
+        return self.revision == WIDENED and base.source == self.source and base.digest not in (None, self.digest)
+
     def without_chat(self) -> ResolvedModel:
         """The model as its source has it."""
         return replace(self, folder=self.origin or self.folder, chat=DEFAULT_CHAT, token_ids=(), origin=None)
@@ -121,13 +126,19 @@ class HasModel(Protocol):
 
 def find_job_model(job: HasModel, adapters: Iterable[str] = ()) -> ResolvedModel:
     """The job's model with its chat settings. If the job has none, uses the settings
-    that all `adapters` (`NAME`, `NAME@STAGE`, `NAME@VERSION`) were trained with. A Hub model's weights are downloaded
-    on load. Raises what `find_model` raises, and ConfigError for an unusable template."""
+    that all `adapters` (`NAME`, `NAME@STAGE`, `NAME@VERSION`) were trained with. A merged model is the merge that they
+    were trained on. A Hub model's weights are downloaded on load. Raises what `find_model` raises, and ConfigError for
+    an unusable template."""
     spec = job.model
     trust_remote_code = job.model.trust_remote_code
-    model = find_model(
-        spec.source, spec.revision, storage=job.storage, trust_remote_code=trust_remote_code, weights=False
-    )
+    find = partial(find_model, storage=job.storage, trust_remote_code=trust_remote_code, weights=False)
+    model = find(spec.source, spec.revision)
+
+    adapters = list(adapters)
+    may_be_rounded = model.revision == WIDENED and spec.revision is None
+    if may_be_rounded and any(map(model.has_other_merge, _list_bases(adapters, job.storage))):
+        model = find(model.source, ROUNDED)
+
     chat = spec.chat
     if not chat.to_record():
         adapters_chat = _infer_chat(model, adapters, job.storage, trust_remote_code=trust_remote_code)
@@ -135,21 +146,22 @@ def find_job_model(job: HasModel, adapters: Iterable[str] = ()) -> ResolvedModel
     return model.with_chat(chat, trust_remote_code=trust_remote_code)
 
 
+def _list_bases(adapters: Iterable[str], storage: str | None) -> list[SavedBase]:
+    """The base models of those `adapters` that are in the registry."""
+    bases = []
+    for adapter in adapters:
+        if not _is_path(adapter):
+            with suppress(ArtifactError):  # reported when the adapter itself is resolved
+                bases.append(SavedBase.from_artifact(Artifacts(open_store(storage)).find(adapter)))
+    return bases
+
+
 def _infer_chat(
     model: ResolvedModel, adapters: Iterable[str], storage: str | None, *, trust_remote_code: bool
 ) -> ChatSettings:
     from lmray.models.loading.tokenizer import has_template
 
-    named = [adapter for adapter in adapters if not _is_path(adapter)]
-    if not named:
-        return DEFAULT_CHAT
-    artifacts = Artifacts(open_store(storage))
-    chats = set[ChatSettings]()
-    for adapter in named:
-        with suppress(ArtifactError):  # reported when the adapter itself is resolved
-            base = SavedBase.from_artifact(artifacts.find(adapter))
-            if base.digest == model.digest:
-                chats.add(base.chat)
+    chats = {base.chat for base in _list_bases(adapters, storage) if base.digest == model.digest}
     if len(chats) != 1:
         return DEFAULT_CHAT
 
@@ -172,11 +184,13 @@ def find_model(
     if the model is unknown, unreachable, corrupt or pickled, or if the folder has no model."""
     is_artifact = source.startswith(ARTIFACT_PREFIX)
     local = source in BUILTIN_MODELS or source.startswith("pypi:") or _is_path(source)
-    if (is_artifact or local or is_bucket_url(source)) and revision is not None:
+    names_merge = is_artifact and revision in (ROUNDED, WIDENED)
+    if (is_artifact or local or is_bucket_url(source)) and revision is not None and not names_merge:
         hint = "remove `model.revision`; versions are written `pypi:PACKAGE==VERSION` and `artifact:NAME@VERSION`"
         raise ArtifactError(f"model `{source}`", f"has no revision `{revision}`: it is not a Hub id", hint=hint)
     if is_artifact:
-        registered = _from_registry(Artifacts(open_store(storage)), source, trust_remote_code=trust_remote_code)
+        artifacts = Artifacts(open_store(storage))
+        registered = _from_registry(artifacts, source, revision, trust_remote_code=trust_remote_code)
         if weights:
             fetch_weights(registered.folder)
         return registered
@@ -206,17 +220,18 @@ def _is_path(source: str) -> bool:
     return Path(source).expanduser().exists() or source.startswith(("/", "./", "../", "~"))
 
 
-def open_saved_model(saved: SavedModel, *, for_merge: bool = False) -> OpenedModel:
+def open_saved_model(saved: SavedModel, *, for_merge: bool = False, merge_revision: str | None = None) -> OpenedModel:
     """Brings the files of `saved` to this machine, converts a GGUF file, and finds an adapter's base model.
 
     Args:
         for_merge: gives an adapter the model that its job named as `output.merge_base`, if it did.
+        merge_revision: the revision of that model, if it is a merged adapter itself.
 
     Raises what `find_model` raises, and ArtifactError if an adapter's base model is unknown or has changed.
     """
     folder = _checkout(saved)
     if saved.is_adapter:
-        base = _resolve_base(saved, for_merge=for_merge)
+        base = _resolve_base(saved, for_merge=for_merge, merge_revision=merge_revision)
         return OpenedModel(saved, base.folder, base.digest, adapter=folder)
 
     if saved.weights == "gguf":
@@ -243,16 +258,19 @@ def _checkout(saved: SavedModel) -> Path:
     return Artifacts(store).checkout(artifact)
 
 
-def _resolve_base(saved: SavedModel, *, for_merge: bool) -> ResolvedModel:
+def _resolve_base(saved: SavedModel, *, for_merge: bool, merge_revision: str | None = None) -> ResolvedModel:
     base = saved.base
     find = partial(find_model, storage=saved.storage, trust_remote_code=saved.trust_remote_code, weights=False)
     if for_merge and base.merge_source is not None:
-        model = find(base.merge_source)
+        model = find(base.merge_source, merge_revision if base.merge_source.startswith(ARTIFACT_PREFIX) else None)
     elif base.source is None:
         hint = "import it with that model: `lmray artifacts add FOLDER --name NAME --base MODEL`"
         raise ArtifactError(str(saved), "does not name its base model", hint=hint)
     else:
-        model = find(base.source, base.revision)
+        revision = base.revision
+        if revision is None and base.digest is not None and base.source.startswith(ARTIFACT_PREFIX):
+            revision = ROUNDED  # a version that was trained on a merge in float32 records that revision
+        model = find(base.source, revision)
         if base.digest is not None and model.digest != base.digest:
             allowed = f"{base.digest[:12]}, the base of {saved}"
             raise ArtifactError(f"model `{base.source}`", f"has digest {model.digest[:12]}", allowed=allowed)
@@ -265,13 +283,16 @@ def find_base(artifacts: Artifacts, artifact: Artifact, *, trust_remote_code: bo
     return _resolve_base(saved, for_merge=False)
 
 
-def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool) -> ResolvedModel:
-    """A registered full model, or an adapter merged into its base model and cached. A merged model's digest is computed
-    from its inputs, because machines round differently."""
+def _from_registry(
+    artifacts: Artifacts, source: str, revision: str | None, *, trust_remote_code: bool
+) -> ResolvedModel:
+    """A registered full model, or an adapter merged into its base model and cached. The merge is in float32 if rounding
+    would lose the update, unless `revision` is `ROUNDED`. A merged model's digest is computed from its inputs, because
+    machines round differently."""
     artifact = artifacts.find(source.removeprefix(ARTIFACT_PREFIX))
     pinned = f"{ARTIFACT_PREFIX}{artifact.ref}"
     saved = SavedModel.from_artifact(artifacts, artifact, trust_remote_code=trust_remote_code)
-    opened = open_saved_model(saved, for_merge=True)
+    opened = open_saved_model(saved, for_merge=True, merge_revision=revision)
     if opened.adapter is None:
         return ResolvedModel(pinned, None, opened.folder, opened.digest, (artifact.ref,))
 
@@ -279,26 +300,26 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
 
     unties = changes_tied_embeddings(opened.folder, opened.adapter, trust_remote_code=trust_remote_code)
     digest = sha256_json([MERGED_UNTIED if unties else MERGED_VERSION, opened.digest, artifact.files])
+    widened_digest = sha256_json([digest, WIDENED])
+    merges = cache_root() / "models" / MERGED
 
-    def merge(target: Path) -> None:
-        rounding = opened.write_merged(target)
+    def merge(target: Path, *, is_widened: bool = False) -> None:
+        rounding = opened.write_merged(target, is_widened=is_widened)
         rounding.save(target)
         if (configs := opened.folder / GGUF_CONFIGS).is_file():
             write_atomic(target / GGUF_CONFIGS, configs.read_bytes())
 
-    folder = build_once(cache_root() / "models" / MERGED / digest, merge)
-    _warn_of_rounding(folder, artifact.ref)
-    return ResolvedModel(pinned, None, folder, digest, (artifact.ref,))
+    # Only the rounded merge tells what it loses. A widened merge in the cache shows that it has told so before.
+    if revision == ROUNDED or not (merges / widened_digest).is_dir():
+        folder = build_once(merges / digest, merge)
+        if revision == ROUNDED:
+            return ResolvedModel(pinned, ROUNDED, folder, digest, (artifact.ref,))
+        if not MergeRounding.read(folder).is_lossy:
+            revision = WIDENED if needs_float32(folder) else None  # its base model may be a widened merge
+            return ResolvedModel(pinned, revision, folder, digest, (artifact.ref,))
 
-
-@cache  # a job resolves its model many times
-def _warn_of_rounding(folder: Path, ref: str) -> None:
-    """Warns if the cached merge in `folder` is lossy. Its dtype cannot be widened: runs and adapters depend on it."""
-    hint = (
-        "use the adapter unmerged (in `adapters` without `merged: true`, or as `adapter.init_from`), or run "
-        f"`lmray artifacts export {ref} merged-float32 --dtype float32` and use that folder with `model.dtype=float32`"
-    )
-    MergeRounding.read(folder).warn_if_lossy(f"model `{ARTIFACT_PREFIX}{ref}`", hint=hint)
+    folder = build_once(merges / widened_digest, partial(merge, is_widened=True))
+    return ResolvedModel(pinned, WIDENED, folder, widened_digest, (artifact.ref,))
 
 
 def _from_bucket(url: str, *, code: bool, weights: bool) -> ResolvedModel:

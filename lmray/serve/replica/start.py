@@ -13,6 +13,7 @@ from lmray.inference.engines.base import Engine, EngineConfig, EngineLaunch, Pla
 from lmray.inference.engines.best_available import BestAvailable
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.opened import OpenedModel
+from lmray.models.merge_rounding import keep_merged_update
 from lmray.scheduling.resources.torch_process import hide_torch_from_transformers, open_torch_process
 from lmray.serve.gpu_defaults import size_cpu_loras
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
@@ -115,5 +116,5 @@ def load_replica_model(plan: ServePlan, config: EngineConfig, *, dtype: str, num
 
     opened = OpenedModel.from_folder(check_out(plan), plan.digest, rope_scaling=plan.rope_scaling)
     device = select_device(num_gpus)
-    dtype, _ = resolve_dtype(dtype, device)  # type: ignore[arg-type]
+    dtype, _ = resolve_dtype(keep_merged_update(dtype, opened.folder), device)  # type: ignore[arg-type]
     return load_opened_model(config, opened, dtype=dtype, device=device, quantization=plan.quantization)

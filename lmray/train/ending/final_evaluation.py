@@ -40,6 +40,7 @@ from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.load import load_empty_model, read_stop_token_ids, save_tokenizer
 from lmray.models.loading.merge_to_disk import PRUNING_FILE
 from lmray.models.loading.source import open_saved_model
+from lmray.models.merge_rounding import needs_float32
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.head import DecisionHead
 from lmray.models.pooling.pooler import Pooler
@@ -178,7 +179,7 @@ def reopen_unquantized(run: TrainedRun, trained: TrainedModel, saved: SavedModel
     def load() -> torch.nn.Module:
         if is_qlora(job):  # training's own loader also knows a plug-in's adapter, and sets the attention for packing
             return TrainedModel(as_saved(job), run.plan, run.prepared, device, folder).load()
-        return open_saved_model(saved).load(run.plan.dtype, device=device)
+        return open_saved_model(saved).load("float32" if needs_float32(folder) else run.plan.dtype, device=device)
 
     shared.release_model()
     trained.release(folder)
@@ -522,7 +523,8 @@ def _bind_engine(
         options["rope_scaling"] = None  # it is in the config
     elif label == "tuned":
         adapter = ctx.folder / job.artifact_kind
-    options |= {"dtype": run.plan.dtype, "device": ctx.device, "quantization": quantization}
+    dtype = "float32" if label == "tuned" and adapter is None and needs_float32(folder) else run.plan.dtype
+    options |= {"dtype": dtype, "device": ctx.device, "quantization": quantization}
     return partial(function, engine, partial(load_model_for_engine, engine, folder, **options), adapter)
 
 

@@ -37,6 +37,7 @@ from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.quantization import check_compressed_tensors, is_compressed
 from lmray.models.loading.source import find_model
+from lmray.models.merge_rounding import needs_float32
 from lmray.models.saved import SavedModel
 from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes
 from lmray.scheduling.resources.hardware import is_out_of_memory
@@ -127,13 +128,15 @@ class QuantizedResult:
         )
 
         rounding = merge(dtype="float32" if job.quantize == "f32" else "auto")
-        if rounding.is_lossy and job.quantize in FROM_FLOAT32 and self._has_room_to_widen(merged):
+        if rounding.is_lossy and job.quantize == "merged":  # the other schemes name their type
+            logger.info("output.quantize: the model is saved in float32, since %s; load it in float32 too", rounding)
+            shutil.rmtree(merged)
+            rounding = merge(is_widened=True)
+        elif rounding.is_lossy and job.quantize in FROM_FLOAT32 and self._has_room_to_widen(merged):
             shutil.rmtree(merged)
             rounding = merge(dtype="float32", final_dtype="float16" if job.quantize == "f16" else None)
         hint = "with `output.quantize=null`, the same command makes the adapter the result without training again"
-        self.warnings = rounding.warn_if_lossy(
-            "output.quantize", hint=f"{hint}; serve it unmerged, or export it with `--dtype float32`"
-        )
+        self.warnings = rounding.warn_if_lossy("output.quantize", hint=f"{hint}; serve it unmerged, or export it")
         return merged
 
     def _has_room_to_widen(self, merged: Path) -> bool:
@@ -217,7 +220,7 @@ class QuantizedResult:
         """The model with the weights as saved, dequantized. It rounds activations as the scheme does, but for GGUF."""
         job = self.job
         opened = OpenedModel.from_folder(self.folder, trust_remote_code=job.model.trust_remote_code)
-        return opened.load(self.dtype, device=self.ctx.device)
+        return opened.load("float32" if needs_float32(self.folder) else self.dtype, device=self.ctx.device)
 
 
 def export_quantized(
@@ -247,7 +250,7 @@ def export_quantized(
     with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
         source = Path(scratch, "merged")
         written = Path(scratch, "quantized")
-        export(artifacts, artifact, source, progress=progress)
+        export(artifacts, artifact, source, progress=progress, may_widen=False)  # the scheme names the type
         _check_source(artifact, source, prepared)
         calibration = list_calibration_sequences(job, prepared) if job and prepared else []
         write_compressed(source, written, scheme, calibration, device=device, progress=progress)

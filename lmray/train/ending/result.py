@@ -35,6 +35,7 @@ from lmray.job import TrainJob
 from lmray.job.best_metric import find_task
 from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.load import read_stop_token_ids
+from lmray.models.merge_rounding import ROUNDED
 from lmray.models.registration import NOT_COMPARED, Candidate, Verification, register_model, verify_model
 from lmray.result_details import Details, Intervals, TrainingDetails
 from lmray.store.artifacts.artifact import UNQUANTIZED, Artifact, Artifacts, name_unquantized
@@ -377,12 +378,15 @@ def _collect_details(run: TrainedRun, evaluations: Mapping[str, TargetResult], r
     """Where the model is, what it was made from, and how the run went."""
     job = run.job
     kind = "model" if job.quantize else job.artifact_kind
+    base = {name: value for name, value in dump_facts(run.plan.model).items() if name in BASE_MODEL_FIELDS}
+    if run.plan.model.source.startswith("artifact:") and base["revision"] == ROUNDED:
+        base["revision"] = None  # a version without a revision has the rounded merge, and so keeps its id
     path = str(run.ctx.folder / result_folder)
     details = TrainingDetails(
         kind=kind,
         adapter=path if kind == "adapter" else "",
         model=path if kind == "model" else "",
-        base={name: value for name, value in dump_facts(run.plan.model).items() if name in BASE_MODEL_FIELDS},
+        base=base,
         parents=list_parents(job, run.prepared),
         run_key=run.plan.run_key,
         origin=_describe_origin(run),

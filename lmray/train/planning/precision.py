@@ -9,6 +9,7 @@ from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.models.architectures import get_architecture
 from lmray.models.loading.load import load_config
+from lmray.models.merge_rounding import FLOAT32_REASON, needs_float32
 from lmray.models.precision import choose_common_dtype
 from lmray.scheduling.resources.hardware import Machine
 from lmray.train.planning.prepare import PreparedTraining
@@ -24,7 +25,11 @@ def choose_dtype(
     on_gpu = job.resources.num_gpus > 0
     conflict = _find_float16_conflict(job)
     dtype, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=on_gpu)
-    if (job.model.dtype, dtype) == ("auto", "float32") and on_gpu and all(node.gpu_float16 for node in machines):
+    models = [prepared.model, prepared.teacher.model] if prepared.teacher else [prepared.model]
+    if job.model.dtype == "auto" and any(needs_float32(model.folder) for model in models):
+        dtype = "float32"
+        reason = FLOAT32_REASON
+    elif (job.model.dtype, dtype) == ("auto", "float32") and on_gpu and all(node.gpu_float16 for node in machines):
         if why_not := conflict or _find_overflowing_model(job, prepared):
             reason = f"{reason}; not float16, because {why_not}"
         else:

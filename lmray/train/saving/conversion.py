@@ -50,25 +50,32 @@ class Converter:
 
     def merge(self, adapter: Path, target: Path) -> None:
         """Merges `adapter` into the base model's files, which have the original weights even if training quantized
-        them. If rounding loses the update, the model is widened, or else the run warns. It gets no wider than it was in
-        training, since it might then not fit where it is used, and a pruned model no wider than its base."""
-        rounding = self._write_merged(adapter, target, self.dtype)
+        them. If rounding loses the update, the model is widened, or else the run warns."""
+        rounding = self._write_merged(adapter, target)
+        if self.check_rounding(rounding):
+            shutil.rmtree(target)
+            self._write_merged(adapter, target, is_widened=True)
+
+    def check_rounding(self, rounding: MergeRounding) -> bool:
+        """Returns whether the merge is to be saved in float32. A model keeps the 16 bits that its job names, and a
+        pruned model gets no wider than its base, since it would be no smaller. A loss is then warned of."""
         if not rounding.is_lossy:
-            return
+            return False
 
         where = f"run `{self.job.name}`"
         hint = "train for more steps, or with a higher `train.learning_rate`"
         if self.job.method.prunes:
             self.warnings += rounding.warn_if_lossy(where, hint=hint)
-        elif self.plan.dtype != "float32":
+            return False
+        if self.job.model.dtype not in ("auto", "float32"):
             hint += "; a run with `model.dtype=float32` keeps all of it"
             self.warnings += rounding.warn_if_lossy(where, hint=hint)
-        else:
-            logger.info("%s: the model is saved in float32, since %s; load it in float32 too", where, rounding)
-            shutil.rmtree(target)
-            self._write_merged(adapter, target, torch.float32)
+            return False
+        logger.info("%s: the model is saved in float32, since %s; load it in float32 too", where, rounding)
+        return True
 
-    def _write_merged(self, adapter: Path, target: Path, dtype: torch.dtype) -> MergeRounding:
+    def _write_merged(self, adapter: Path, target: Path, *, is_widened: bool = False) -> MergeRounding:
+        dtype = self.dtype
         job = self.job
         is_stored_dtype = dtype == self.prepared.load_config(job).dtype
         try:
@@ -81,6 +88,7 @@ class Converter:
                 trust_remote_code=job.model.trust_remote_code,
                 pooling=job.method.pooling,
                 as_classifier=job.method.saves_classifier,
+                is_widened=is_widened,
                 progress=self.progress,
             )
         except ArtifactError as error:

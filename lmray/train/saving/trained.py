@@ -15,11 +15,14 @@ from peft import PeftModel
 
 from lmray.components.methods._masking import PruningFinalizer
 from lmray.components.methods.base import ModelFinalizer
+from lmray.errors import ArtifactError
 from lmray.job import TrainJob
 from lmray.models.kernels.attention import set_packed_attention
 from lmray.models.loading.classifier import to_classifier
 from lmray.models.loading.load import load_empty_model, load_model
 from lmray.models.loading.weight_files import save_model
+from lmray.models.merge_in_memory import MergeMismatchError, TrialMerge
+from lmray.models.merge_rounding import needs_float32, require_float32
 from lmray.models.precision import cast_weights
 from lmray.models.quiet import quiet
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
@@ -30,7 +33,7 @@ from lmray.train.model import attach_adapter, configure_model, free_memory, load
 from lmray.train.planning.facts import dump_facts
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.saving.conversion import Converter, choose_save_dtype, open_temporary_folder
+from lmray.train.saving.conversion import Converter, open_temporary_folder
 
 SIZE_FACTS = ("disk_bytes", "host_bytes", "ending")
 """Facts in the plan's `model` that depend on the placement, and so belong in no result."""
@@ -56,6 +59,8 @@ class TrainedModel:
     """What the conversion has warned of."""
     _num_finalized: int | None = None
     """The number of parameters after the conversion."""
+    _is_widened: bool = False
+    """Whether a plug-in's conversion was made in float32, because rounding would have lost the update."""
 
     @property
     def num_parameters(self) -> int:
@@ -82,7 +87,7 @@ class TrainedModel:
 
         with open_temporary_folder(folder) as staging:
             if finalizer is not None:
-                self._save_by_finalizer(finalizer, staging)
+                self._save_by_finalizer(finalizer, converter, staging)
             elif convert is None:
                 self._save_weights(staging)
             else:
@@ -142,24 +147,47 @@ class TrainedModel:
         shared.release_model()
         free_memory()
 
-    def _save_by_finalizer(self, finalizer: ModelFinalizer, folder: Path) -> None:
+    def _save_by_finalizer(self, finalizer: ModelFinalizer, converter: Converter, folder: Path) -> None:
         """Applies a plug-in's conversion, which takes the whole model in memory and consumes it."""
-        dtype = choose_save_dtype(self.job, self.plan, self.prepared)
         if not self.is_finalized:
             shared.release_model()  # the conversion may change base weights that a sweep's next trial would reuse
             if self.job.merges_adapter and self.job.model.quantization:
                 self.weights = self._load_on_original_weights(beside=folder)
-            self.weights = finalizer.finalize(self._load_weights(), dtype)
+            self.weights = self._finalize(finalizer, converter)
             self.is_finalized = True
             free_memory()
 
         model: Any = self._load_weights()
         set_packed_attention(model, self.plan.packed_attention)
         self._num_finalized = model.num_parameters()
+        dtype = torch.float32 if self._is_widened else converter.dtype
         with quiet():
             save_model(cast_weights(model, dtype), folder)
         parent = {name: value for name, value in dump_facts(self.plan.model).items() if name not in SIZE_FACTS}
         finalizer.write_metadata(folder, model, parent)
+
+    def _finalize(self, finalizer: ModelFinalizer, converter: Converter) -> torch.nn.Module:
+        """The result of `finalizer`. Raises ArtifactError if that has lost the adapter's update."""
+        adapted: Any = self._load_weights()
+        dtype = converter.dtype
+        if not isinstance(adapted, PeftModel):
+            return finalizer.finalize(adapted, dtype)
+
+        try:
+            trial = TrialMerge(adapted)
+            self._is_widened = converter.check_rounding(trial.measure_rounding(dtype))
+            if self._is_widened:  # the plug-in may merge in the dtype that the model has
+                dtype = torch.float32
+                cast_weights(adapted, dtype)
+            model = finalizer.finalize(adapted, dtype)
+            trial.check_result(model, dtype)
+        except MergeMismatchError as error:
+            where = f"the finalizer of `{self.job.method.name}`"
+            hint = "merge in float32, and round once to the `dtype` that `finalize` gets; the run keeps its checkpoint"
+            raise ArtifactError(where, f"its merge is not the trained model: {error}", hint=hint) from None
+        if self._is_widened:
+            require_float32(model.config)
+        return model
 
     def _load_on_original_weights(self, *, beside: Path) -> torch.nn.Module:
         """The trained adapter on the unquantized base model, on the CPU. Quantized weights cannot hold a merge."""
@@ -181,7 +209,8 @@ class TrainedModel:
         if self.job.adapter.artifact_kind == "model" or self.is_finalized:
             # The folder holds a full model, whose config already has the RoPE scaling.
             options = make_load_options(self.job, self.plan) | {"rope_scaling": None, "device": self.device}
-            model = load_model(self.weights, self.plan.dtype, **options)
+            dtype = "float32" if needs_float32(self.weights) else self.plan.dtype
+            model = load_model(self.weights, dtype, **options)
             configure_model(self.job, self.plan, model)
             return model
 

@@ -1,9 +1,8 @@
-"""A merge knows how much of an adapter it rounds away, and says so wherever it happens."""
+"""A merge knows how much of an adapter it rounds away, and takes float32 where that would be too much."""
 
 from __future__ import annotations
 
-import re
-import shlex
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,17 +10,24 @@ import torch
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
-from lmray.cli import main
 from lmray.components.adapters.ia3 import Ia3
 from lmray.components.adapters.lora import Lora
-from lmray.models import merge_rounding
+from lmray.config import Document
+from lmray.job import decode_job
+from lmray.models import merge_rounding, precision
 from lmray.models.exporting.export import export
 from lmray.models.loading import lazy_model, merge_to_disk, source
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged
+from lmray.scheduling.resources.hardware import get_local_machine
+from lmray.serve.plan import check_out
+from lmray.serve.prepare import prepare_models
 from lmray.store.artifacts.artifact import Artifacts
-from lmray.store.storage.store import open_store
+from lmray.store.storage.store import open_store, run_folder
+from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from lmray.train.planning.precision import choose_dtype
+from lmray.train.planning.prepare import prepare_training
 
 GENTLE = 3e-5
 """A factor on the tiny adapter's update with which most of it is rounded away."""
@@ -51,6 +57,14 @@ def register_adapter(base: Path, folder: Path, scale: float):
     artifacts = Artifacts(open_store())
     record = {"source": str(base), "digest": source.find_model(str(base)).digest}
     return artifacts, artifacts.register("calls", write_adapter(base, folder, scale), base=record)
+
+
+def read_dtypes(folder: Path) -> set[torch.dtype]:
+    return {tensor.dtype for tensor in load_file(folder / "model.safetensors").values()}
+
+
+def make_bfloat16_machine():
+    return replace(get_local_machine(), cpu_bfloat16="AMX")
 
 
 @torch.no_grad()
@@ -110,34 +124,72 @@ def test_large_update_of_a_few_rows_does_not_hide_a_lost_one():
 
 
 @pytest.mark.integration
-def test_export_warns_with_a_command_that_keeps_the_update(base, tmp_path, monkeypatch, warnings):
-    export(*register_adapter(base, tmp_path / "adapter", GENTLE), tmp_path / "rounded")
-    (command,) = re.findall(r"`lmray (.*?)`", warnings.pop())
-    monkeypatch.chdir(tmp_path)
-    with pytest.raises(SystemExit):
-        main(shlex.split(command))
+def test_export_keeps_the_update_unless_the_type_is_named(base, tmp_path, warnings):
+    registered = register_adapter(base, tmp_path / "adapter", GENTLE)
+    export(*registered, tmp_path / "default")
     assert not warnings
-    assert measure_on_logits(base, tmp_path / "adapter", tmp_path / "merged-float32") == pytest.approx(1, abs=0.01)
+    assert measure_on_logits(base, tmp_path / "adapter", tmp_path / "default") == pytest.approx(1, abs=0.01)
+    assert merge_rounding.needs_float32(tmp_path / "default")
+
+    export(*registered, tmp_path / "named", dtype="bfloat16")
+    assert len(warnings) == 1
+    assert read_dtypes(tmp_path / "named") == {torch.bfloat16}
+
+
+def test_export_of_a_large_update_stays_in_the_dtype_of_its_base(base, tmp_path):
+    export(*register_adapter(base, tmp_path / "adapter", 1.0), tmp_path / "merged")
+    assert read_dtypes(tmp_path / "merged") == {torch.bfloat16}
 
 
 @pytest.mark.integration
 def test_gguf_export_is_measured_in_the_type_of_its_file(base, tmp_path, warnings):
     registered = register_adapter(base, tmp_path / "adapter", GENTLE / 8)
     export(*registered, tmp_path / "f32", "gguf", gguf_type="f32")
+    export(*registered, tmp_path / "auto", "gguf")
     assert not warnings
+    assert (tmp_path / "auto/calls.gguf").read_bytes() == (tmp_path / "f32/calls.gguf").read_bytes()
     export(*registered, tmp_path / "f16", "gguf", gguf_type="f16")
     assert " float16" in warnings[0]
-    assert "--gguf-type f32" in warnings[0]
 
 
-def test_cached_merge_warns_once_in_each_process(base, tmp_path, monkeypatch, warnings):
-    _, artifact = register_adapter(base, tmp_path / "adapter", GENTLE)
-    source.find_model("artifact:calls")
-    source.find_model("artifact:calls")
-    (first,) = warnings
-    assert artifact.ref in first
+def test_artifact_as_a_model_keeps_the_update_on_hardware_with_bfloat16(base, tmp_path, monkeypatch):
+    register_adapter(base, tmp_path / "adapter", GENTLE)
+    model = source.find_model("artifact:calls")
+    assert measure_on_logits(base, tmp_path / "adapter", model.folder) == pytest.approx(1, abs=0.01)
 
-    source._warn_of_rounding.cache_clear()
+    monkeypatch.setattr(precision, "get_local_machine", make_bfloat16_machine)
     monkeypatch.setattr(merge_to_disk, "write_merged", lambda *_, **__: pytest.fail("merged again"))
-    source.find_model("artifact:calls")
-    assert warnings == [first, first]
+    assert source.find_model("artifact:calls").open().load().dtype == torch.float32
+    assert source.find_model(str(base)).open().load().dtype == torch.bfloat16
+
+
+@pytest.mark.integration
+def test_further_training_gets_float32_and_a_stored_run_keeps_its_merge(base, tiny_data, tmp_path, monkeypatch):
+    artifacts, parent = register_adapter(base, tmp_path / "adapter", GENTLE)
+    rounded = source.find_model("artifact:calls", "rounded")
+    widened = source.find_model("artifact:calls")
+    assert rounded.digest != widened.digest
+
+    def train(name: str):
+        settings = {"name": name, "output__artifact": name, "model__dtype": "auto", "train__max_steps": 1}
+        job = tiny_job(f"artifact:{parent.ref}", tiny_data, artifacts.store.location, **settings)
+        result = run_here(job, tmp_path / "scratch")
+        return job, artifacts.find(result.artifact)
+
+    with monkeypatch.context() as patch:  # as in a release that never widened a merge
+        patch.setattr(merge_rounding, "MIN_KEPT", 0.0)
+        patch.setattr(source, "cache_root", lambda: tmp_path / "earlier-cache")
+        _, old = train("old")
+    job, new = train("new")
+    assert (old.base["digest"], new.base["digest"]) == (rounded.digest, widened.digest)
+    assert choose_dtype(job, prepare_training(job), [make_bfloat16_machine()], None)[0] == "float32"
+
+    (run_folder(job).with_name("old") / "result.json").unlink()  # it has only its ending left to do
+    for version, merge in ((old, rounded), (new, widened)):
+        assert train(version.name)[1].id == version.id
+        assert source.find_base(artifacts, version).folder == merge.folder
+        assert source.find_job_model(job, [version.name]).digest == merge.digest
+
+    endpoint = {"kind": "serve", "name": "both", "model": "artifact:old"}
+    (plan,) = prepare_models(decode_job(Document("job", endpoint)), is_running=True).values()
+    assert check_out(plan) == rounded.folder

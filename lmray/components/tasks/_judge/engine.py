@@ -21,6 +21,7 @@ from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import get_stop_token_ids, load_config, load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.loading.tokenizer import has_thinking_switch
+from lmray.models.merge_rounding import keep_merged_update
 from lmray.models.precision import resolve_dtype
 from lmray.models.rope import get_max_positions
 
@@ -69,7 +70,7 @@ class EngineJudge:
 
     def __init__(self, config: JudgeConfig, *, storage: str | None, device: str):
         judge = find_judge_model(config, storage)
-        dtype, _ = resolve_dtype("auto", device)
+        dtype, _ = resolve_dtype(keep_merged_update("auto", judge.resolved.folder), device)
         with torch.random.fork_rng(devices=[]):  # training must not depend on whether a judge was loaded
             model = load_opened_model(
                 judge.engine, judge.resolved.open(), dtype=dtype, device=device, quantization=config.quantization

@@ -14,8 +14,9 @@ from lmray.components.methods.reward import Reward
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, CapacityError
 from lmray.models.loading import lazy_model, merge_to_disk
-from lmray.models.loading.classifier import add_score_head, load_classifier
+from lmray.models.loading.classifier import add_score_head, load_classifier, to_classifier
 from lmray.models.loading.load import load_model
+from lmray.models.merge_rounding import needs_float32
 from lmray.store.runs.checkpoints import checkpoint_name, list_names
 from lmray.store.storage.files import folder_digests, make_temporary_path
 from lmray.store.storage.store import run_folder
@@ -121,6 +122,27 @@ def test_reward_model_keeps_a_small_update_or_warns(bf16_model, pairs, tmp_path,
     assert list_saved_dtypes(job) == {dtype}
     assert len(warnings) == warns
     assert all("model.dtype=float32" in warning for warning in warnings)
+
+
+@pytest.mark.parametrize("merge", ["merge_and_unload", "unload"])
+def test_own_merge_of_a_plugin_keeps_a_small_update_or_is_refused(bf16_model, pairs, tmp_path, monkeypatch, merge):
+    class Finalizer:
+        def finalize(self, adapted, dtype):
+            return to_classifier(getattr(adapted, merge)().to(dtype))
+
+        def write_metadata(self, folder, model, parent):
+            pass
+
+    monkeypatch.setattr(Reward, "finalizer", lambda self: Finalizer())
+    job = tiny_job(bf16_model, pairs, tmp_path / "store", method="reward", **GENTLE)
+    if merge == "unload":
+        with pytest.raises(ArtifactError, match="about 0%"):
+            run_here(job, tmp_path / "scratch")
+        assert not (run_folder(job) / "model").exists()
+    else:
+        assert not list_warnings(run_here(job, tmp_path / "scratch"))
+        assert list_saved_dtypes(job) == {torch.float32}
+        assert needs_float32(run_folder(job) / "model")
 
 
 @pytest.mark.slow
@@ -258,10 +280,9 @@ def test_pruned_model_stays_small_and_warns(bf16_model, tiny_data, tmp_path, rec
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("scheme", "warns"), [("merged", True), ("q8_0", False)])
+@pytest.mark.parametrize(("scheme", "warns"), [("merged", False), ("q8_0", False), ("bf16", True)])
 def test_merge_before_quantizing_is_widened_or_warns(bf16_model, tiny_data, tmp_path, scheme, warns):
     output = {"artifact": "gentle", "quantize": scheme}
-    warnings = list_warnings(
-        run_here(tiny_job(bf16_model, tiny_data, tmp_path / "store", output=output, **GENTLE), tmp_path / "scratch")
-    )
-    assert len(warnings) == warns
+    job = tiny_job(bf16_model, tiny_data, tmp_path / "store", output=output, **GENTLE)
+    assert len(list_warnings(run_here(job, tmp_path / "scratch"))) == warns
+    assert needs_float32(run_folder(job) / job.result_folder) == (scheme == "merged")
