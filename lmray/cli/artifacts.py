@@ -252,10 +252,13 @@ def export(
         str | None,
         typer.Option(metavar="hf:OWNER/NAME", help="Push to the Hugging Face Hub instead, with a model card."),
     ] = None,
-    private: Annotated[
-        bool,
-        typer.Option("--private", help="With --push: create the repository as private, and refuse one that is public."),
-    ] = False,
+    public: Annotated[
+        bool | None,
+        typer.Option(
+            "--public/--private",
+            help="With --push: create a public repository, or push to one. Default: only a private one.",
+        ),
+    ] = None,
     store: StoreOption = None,
     as_json: AsJson = False,
     trust_remote_code: TrustRemoteCode = False,
@@ -271,8 +274,9 @@ def export(
     if (target is None) == (push is None):
         problem = "no destination is given" if push is None else "both a folder and --push are given"
         raise ConfigError("lmray artifacts export", problem, allowed="FOLDER, or --push hf:OWNER/NAME")
-    if private and push is None:
-        raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
+    if public is not None and push is None:
+        flag = "--public" if public else "--private"
+        raise ConfigError(flag, "applies only with --push", hint="add `--push hf:OWNER/NAME`")
     if with_system_message and push is None:
         raise ConfigError("--with-system-message", "applies only with --push", hint="a folder always has the message")
     if download and push is not None:
@@ -294,7 +298,7 @@ def export(
     if push is not None:
         with clean_stdout(True):
             url = export_to_hub(
-                registry, version, push, options, private=private, with_system_message=with_system_message
+                registry, version, push, options, public=bool(public), with_system_message=with_system_message
             )
         emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
         return

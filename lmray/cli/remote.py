@@ -324,7 +324,7 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
 
 def _choose_export_folder(folder: Path, *, download: bool) -> Path | None:
     """`folder` if it is this machine's. Raises an LmrayError if it cannot take an export."""
-    from lmray.api.runner.downloads import check_empty
+    from lmray.store.storage.scratch import check_new_folder
 
     if str(folder).startswith("hf:"):
         raise ConfigError("FOLDER", f"`{folder}` is a repository of the Hub", hint=f"`--push {folder}` uploads to it")
@@ -335,7 +335,7 @@ def _choose_export_folder(folder: Path, *, download: bool) -> Path | None:
         raise ConfigError("FOLDER", "is a URL", allowed="a folder, or --push hf:OWNER/NAME")
 
     folder = Path(os.path.expanduser(folder))
-    check_empty(folder)
+    check_new_folder(folder)
     return folder
 
 

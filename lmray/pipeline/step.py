@@ -22,7 +22,6 @@ from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
 from lmray.job.gate import DEFAULT_GATE, Gate
 from lmray.job.graph import artifact_of, find_references
 from lmray.launcher.removal.runs import check_export_archivable
-from lmray.models.exporting.card import write_head_card
 from lmray.models.exporting.export import export
 from lmray.pipeline.choices import choose_gates, promotes_to_production, with_run_values
 from lmray.pipeline.gates import (
@@ -45,6 +44,7 @@ from lmray.store.artifacts.verdicts import Verdict, record_verdict
 from lmray.store.audit.log import record as record_in_audit_log
 from lmray.store.runs.archive import archive_runs, is_run_conflict
 from lmray.store.storage.bucket_store import is_bucket_url
+from lmray.store.storage.scratch import open_scratch
 from lmray.store.storage.store import open_store
 from lmray.store.storage.target import format_local_option
 
@@ -329,7 +329,8 @@ def _run_export(step: ReadyStep, config: Export, started: StepRecord, call: Call
     is_ours = earlier is not None and earlier.gives.get("folder") == str(folder)
     has_output = is_ours and folder.is_dir() and any(folder.iterdir())
     if has_output and earlier is not None and earlier.state == RUNNING and earlier.key == step.key:
-        return started.finish(SUCCEEDED, gives=outputs)
+        with open_scratch(folder):  # removes what a kill has left beside the output
+            return started.finish(SUCCEEDED, gives=outputs)
 
     if has_output:
         try:
@@ -365,9 +366,13 @@ def write_artifact(
     """Exports an artifact of the store at `storage` to `folder`."""
     registry = Artifacts(open_store(storage))
     version = registry.find(artifact)
-    export(registry, version, folder, format, trust_remote_code=trust_remote_code, copy_base=copy_base)
-    write_head_card(registry, version, folder)
-    record_in_audit_log(registry.store, "artifact.export", version.ref, folder=str(folder), format=format)
+
+    def audit() -> None:
+        record_in_audit_log(registry.store, "artifact.export", version.ref, folder=str(folder), format=format)
+
+    export(
+        registry, version, folder, format, trust_remote_code=trust_remote_code, copy_base=copy_base, on_written=audit
+    )
 
 
 def describe_outcome(record: StepRecord, *, is_cached: bool) -> str:

@@ -11,9 +11,10 @@ from typing import Any
 
 from lmray.common.logs import get_logger
 from lmray.common.units import human_bytes
-from lmray.errors import ArtifactError, CapacityError, RemoteError
+from lmray.errors import CapacityError, RemoteError
 from lmray.launcher.command_line import DESTINATION_VARIABLE
 from lmray.store.storage.parcel import check_free_space, stage_files
+from lmray.store.storage.scratch import check_new_folder
 
 MAX_DOWNLOAD_BYTES = 8 * 2**30
 """A download passes through the head's disk and its dashboard, which all jobs of the cluster depend on."""
@@ -62,7 +63,7 @@ def download_artifact(
 
     `options` are further flags of `lmray artifacts export`. Raises an LmrayError if the export or the download fails.
     """
-    check_empty(folder)
+    check_new_folder(folder)
     command = ["artifacts", "export", *options]
     if format is not None:
         command.append(f"--format={format}")
@@ -120,9 +121,3 @@ def run_download(
 
     logger.info(f"downloaded {len(manifest.files)} file(s), {human_bytes(manifest.num_bytes)}; their SHA-256 match")
     return reply
-
-
-def check_empty(folder: Path) -> None:
-    """Raises ArtifactError unless `folder` is missing or empty."""
-    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise ArtifactError(str(folder), "already exists and is not empty", hint="choose a new folder")

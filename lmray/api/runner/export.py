@@ -14,9 +14,9 @@ from lmray.errors import ConfigError
 from lmray.job import TrainJob, load
 from lmray.job.base import GgufType
 from lmray.models.exporting.adapter_base import find_base_config
-from lmray.models.exporting.card import write_head_card
+from lmray.models.exporting.card import ADAPTER_FORMATS
 from lmray.models.exporting.compressed_tensors import SCHEMES
-from lmray.models.exporting.export import ADAPTER_FORMATS, QUANTIZED_TYPES, check_export_options, export
+from lmray.models.exporting.export import QUANTIZED_TYPES, check_export_options, export
 from lmray.models.exporting.fidelity import Fidelity
 from lmray.models.loading.load import load_empty_model
 from lmray.models.saved import SavedBase
@@ -84,6 +84,7 @@ def export_to_folder(
         )
 
     format = options.format or "hf"
+    folder = destination or str(target.absolute())
     logger.info(f"writing {version.ref} as {format} to {destination or target}")
     sequences = find_gguf_sequences(registry, version, options.gguf_type, compare=options.compare)
     with display_progress() as progress:
@@ -99,9 +100,8 @@ def export_to_folder(
             trust_remote_code=options.trust_remote_code,
             progress=progress,
             copy_base=destination is None,
+            on_written=lambda: record(registry.store, "artifact.export", version.ref, folder=folder, format=format),
         )
-    write_head_card(registry, version, target)
-    record(registry.store, "artifact.export", version.ref, folder=destination or str(target.absolute()), format=format)
 
     value: dict[str, Any] = {"artifact": version.ref, "folder": str(target), "format": format}
     if fidelity is not None:
@@ -165,7 +165,7 @@ def export_to_hub(
     repository: str,
     options: ExportOptions,
     *,
-    private: bool,
+    public: bool = False,
     with_system_message: bool = False,
 ) -> str:
     """Pushes `version` to the Hub, and returns its URL."""
@@ -180,7 +180,7 @@ def export_to_hub(
             version,
             repository,
             options.format,
-            private=private,
+            public=public,
             with_system_message=with_system_message,
             dtype=options.dtype,
             gguf_type=options.gguf_type,
@@ -189,7 +189,7 @@ def export_to_hub(
             trust_remote_code=options.trust_remote_code,
             progress=progress,
         )
-    record(registry.store, "artifact.export", version.ref, repository=repository, private=private)
+    record(registry.store, "artifact.export", version.ref, repository=repository, private=not public)
     return url
 
 
@@ -237,11 +237,18 @@ def export_compressed(
         raise ConfigError("--job", f"{job_file} is of kind `{job.kind}`", allowed="a job of kind `train`")
     job = job and complete_job(job)
     logger.info(f"writing {artifact.ref} as {scheme} to {destination or target}")
+    folder = destination or str(target.absolute())
     with display_progress() as progress:
-        facts = export_quantized(artifacts, artifact, target, scheme, job=job, compare=compare, progress=progress)
-    record(
-        artifacts.store, "artifact.export", artifact.ref, folder=destination or str(target.absolute()), format=scheme
-    )
+        facts = export_quantized(
+            artifacts,
+            artifact,
+            target,
+            scheme,
+            job=job,
+            compare=compare,
+            progress=progress,
+            on_written=lambda: record(artifacts.store, "artifact.export", artifact.ref, folder=folder, format=scheme),
+        )
     if "kl" in facts:
         fidelity = Fidelity(**{field.name: facts[field.name] for field in fields(Fidelity)})
         logger.info(f"{scheme} against the original: {fidelity}")

@@ -59,7 +59,7 @@ def name_base(
         if trained_on == base.source or not Path(trained_on).is_absolute():
             return  # an imported adapter keeps the name that its author gave
         if copy_into is not None and model is not None and _has_weights(model.folder):
-            copy = _copy_model(model, copy_into, restore)
+            copy = _copy_model(model, copy_into, adapter.parent, restore)
             write_json(adapter / BASE_SOURCE_FILE, names)
             names = {BASE_NAME_KEY: str(copy), "revision": None}
             logger.warning("%s, so the adapter's base model is in %s; share both folders", obstacle, copy)
@@ -122,14 +122,15 @@ def _has_weights(folder: Path) -> bool:
     return all((folder / name).is_file() for name in list_shards(folder))
 
 
-def _copy_model(model: ResolvedModel, parent: Path, restore: Callable[[Path], None] | None) -> Path:
-    """A copy of `model` in `parent`, which all adapters that are exported there share until someone changes it."""
+def _copy_model(model: ResolvedModel, parent: Path, scratch: Path, restore: Callable[[Path], None] | None) -> Path:
+    """A copy of `model` in `parent`, which all adapters that are exported there share until someone changes it. It
+    is prepared in `scratch`."""
     folder = model.folder
     shards = list_shards(folder)
     metadata = [path for path in (*folder.iterdir(), *folder.glob(NAMED_TEMPLATES)) if path.suffix in METADATA_SUFFIXES]
     is_large = sum((folder / name).stat().st_size for name in shards) > MAX_COPIED_BYTES
-    with tempfile.TemporaryDirectory(dir=parent, prefix=".export-") as scratch:
-        written = Path(scratch, "base")
+    with tempfile.TemporaryDirectory(dir=scratch) as temporary:
+        written = Path(temporary, "base")
         for path in metadata:
             if path.is_file() and path.name != CALL_FILE:  # the base model's own system message may be confidential
                 write_atomic(written / path.relative_to(folder), path.read_bytes())

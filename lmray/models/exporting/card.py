@@ -21,7 +21,6 @@ from lmray.errors import ArtifactError, LmrayError
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.call import ModelCall
 from lmray.models.chat import CALL_FILE, DECISION_FILE, HEAD_FILE
-from lmray.models.exporting.export import ADAPTER_FORMATS
 from lmray.models.kinds import CausalLm, ImageTextToText, get_model_kind
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation, parse_cached_repo_id
 from lmray.models.loading.load import load_config
@@ -33,6 +32,7 @@ from lmray.store.artifacts.stages import read_store_json
 from lmray.store.metrics.names import METRICS
 from lmray.store.run_folder import RunFolder
 
+ADAPTER_FORMATS = ("peft", "gguf-lora")
 LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf", "gguf-lora": "gguf"}
 """The Hub's `library_name` for each export format."""
 PIPELINE_TAGS = {

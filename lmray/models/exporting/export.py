@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-import tempfile
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -16,6 +16,7 @@ from lmray.models.call import ModelCall
 from lmray.models.chat import CALL_FILE, DECISION_FILE
 from lmray.models.exporting.adapter_base import find_base_config, name_base
 from lmray.models.exporting.base_files import restore_base_files
+from lmray.models.exporting.card import ADAPTER_FORMATS, write_head_card
 from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.fidelity import Fidelity, Sequences, check_fidelity
 from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapter
@@ -31,10 +32,10 @@ from lmray.models.pooling.spec import save_prompts
 from lmray.models.saved import CHAT_SETTINGS_FILE, SavedBase, SavedModel, copy_call_files
 from lmray.store.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.store.storage.files import move_folder, write_json
+from lmray.store.storage.files import write_json
+from lmray.store.storage.scratch import check_new_folder, open_scratch
 
 FORMATS = ("hf", "peft", "gguf", "gguf-lora")
-ADAPTER_FORMATS = ("peft", "gguf-lora")
 DTYPES = ("auto", "float32", "bfloat16")
 GGUF_TYPES = ("auto", *TENSOR_TYPES, *K_QUANT_TYPES)
 QUANTIZED_TYPES = ("q8_0", *K_QUANT_TYPES)
@@ -64,8 +65,10 @@ def export(
     copy_base: bool = True,
     with_system_message: bool = True,
     may_widen: bool = True,
+    on_written: Callable[[], object] = lambda: None,
 ) -> Fidelity | None:
-    """Writes `artifact` to the folder `target`, atomically.
+    """Writes `artifact` to the folder `target`, atomically, and calls `on_written`. Until that has returned, the same
+    call finishes an interrupted export.
 
     `hf`: model, tokenizer and chat template for `from_pretrained`; an adapter is merged into its base model in float32,
     and weights are cast once to `dtype` (`auto`: their own, or the base model's). `peft`: the adapter's files. `gguf`:
@@ -89,8 +92,8 @@ def export(
         hint = "export it as it is, without `--format` and `--dtype`"
         raise ArtifactError(f"artifact `{artifact.ref}`", "generates no text, and is not converted", hint=hint)
     check_new_folder(target)
-    with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
-        written = Path(scratch, format)
+    with open_scratch(target) as scratch:
+        written = scratch.folder / format
         fidelity = None
         if saved.weights == "gguf":
             _copy_files(artifacts.checkout(artifact), written, artifact, progress)
@@ -102,7 +105,7 @@ def export(
         elif format == "gguf-lora":
             _write_gguf_adapter(open_saved_model(saved), artifact, written, gguf_type)
         elif format == "peft":
-            copy_into = target.absolute().parent if copy_base else None
+            copy_into = target.resolve().parent if copy_base else None
             _write_adapter(artifacts, artifact, written, copy_into, progress, trust_remote_code=trust_remote_code)
         elif saved.is_adapter or dtype != "auto":
             opened = open_saved_model(saved, for_merge=True)
@@ -119,15 +122,10 @@ def export(
             name = GGUF_FILE if saved.weights == "gguf" else f"{artifact.name}.gguf"
             (written / MODELFILE).write_text(render_modelfile(written, name), encoding="utf-8")
         report_system_message(written)
-        move_folder(written, target)
+        write_head_card(artifacts, artifact, written)
+        scratch.move_to(written, target)
+        on_written()
     return fidelity
-
-
-def check_new_folder(target: Path) -> None:
-    """Raises ArtifactError unless `target` is missing or empty. Creates its parent."""
-    if target.exists() and (not target.is_dir() or any(target.iterdir())):
-        raise ArtifactError(str(target), "already exists and is not empty", hint="choose a new folder")
-    target.absolute().parent.mkdir(parents=True, exist_ok=True)
 
 
 def _copy_files(folder: Path, target: Path, artifact: Artifact, progress: ProgressCallback) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tempfile
 from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import Any
@@ -12,6 +11,7 @@ from huggingface_hub import HfApi, constants, get_token
 from huggingface_hub.errors import RepositoryNotFoundError
 
 from lmray.common.logs import get_logger
+from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.chat import DECISION_FILE
 from lmray.models.exporting.card import ModelCard
@@ -25,6 +25,7 @@ from lmray.models.saved import CHAT_SETTINGS_FILE, SavedModel
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.store.storage.files import write_json
+from lmray.store.storage.scratch import LINKS, open_scratch
 
 MANAGED_FILES = (
     *(name for kind in FOLDER_LAYOUTS for name in (kind.config, *kind.file_patterns)),
@@ -47,7 +48,7 @@ def publish(
     target: str,
     format: str | None = None,
     *,
-    private: bool = False,
+    public: bool = False,
     dtype: str = "auto",
     gguf_type: str = "auto",
     compare: bool = True,
@@ -56,10 +57,11 @@ def publish(
     trust_remote_code: bool = False,
     with_system_message: bool = False,
 ) -> str:
-    """Uploads `artifact` to the repository `target` (`hf:OWNER/NAME`), creating it if needed, and returns its URL.
+    """Uploads `artifact` to the repository `target` (`hf:OWNER/NAME`), and returns its URL. A missing repository is
+    created, and is private unless `public` is set.
 
     The other arguments are those of `export`; by default an adapter is not merged, and the system message is left out.
-    Raises what `export` raises, ArtifactError if the Hub rejects a request or a `private` push meets a public
+    Raises what `export` raises, ArtifactError if the Hub rejects a request or a push without `public` meets a public
     repository, and RemoteError if the Hub is unreachable.
     """
     location = HubLocation.parse(target)
@@ -70,11 +72,11 @@ def publish(
     with translate_hub_errors(location):
         if get_token() is None:
             raise ArtifactError(str(location), "cannot be written without a token", hint=LOGIN_HINT)
-        if private:  # before the export, which takes long for a large model
+        if not public:  # before the export, which takes long for a large model
             with suppress(RepositoryNotFoundError):
                 _check_private(location)
-    with tempfile.TemporaryDirectory() as scratch:
-        folder = Path(scratch, "files")
+    with open_scratch(cache_root() / LINKS / location.repo.replace("/", "--")) as scratch:
+        folder = scratch.folder / "files"
         fidelity = export(
             artifacts,
             artifact,
@@ -99,8 +101,8 @@ def publish(
         _remove_local_paths(folder, card.base.id)
         (folder / "README.md").write_text(card.render(), encoding="utf-8")
         with translate_hub_errors(location):
-            HfApi().create_repo(location.repo, private=private or None, exist_ok=True)
-            if private:  # `create_repo` leaves a repository as it is, also one that was made during the export
+            HfApi().create_repo(location.repo, private=not public, exist_ok=True)
+            if not public:  # `create_repo` leaves a repository as it is, also one that was made during the export
                 _check_private(location)
         with translate_hub_errors(location, hint=XET_HINT):
             HfApi().upload_folder(
@@ -119,8 +121,8 @@ def _check_private(location: HubLocation) -> None:
         raise ArtifactError(
             str(location),
             "is not private, so nothing was uploaded",
-            allowed="with `--private`, a new repository or a private one",
-            hint=f"push to another name, or make it private at {settings}",
+            allowed="a new repository or a private one",
+            hint=f"add `--public` to publish the model; or push to another name, or make it private at {settings}",
         )
 
 

@@ -19,12 +19,15 @@ from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.store.storage.cache_use import list_in_use, list_own_entries, release_own_entries
 from lmray.store.storage.files import ABANDONED_AFTER_S, TRASH_SUFFIX, WRITER_LOCK, remove_tree
+from lmray.store.storage.scratch import is_scratch_in_use, list_scratch_links, remove_scratch
 
 EMBEDDED_IMAGES = "embedded_images"
 ROWS = ("examples/*", "samples/*", "prompts/*")
 """Entries that may name files in EMBEDDED_IMAGES."""
 MIRRORS = "mirrors of buckets"
 HUB_MODELS = "Hub models"
+EXPORTS = "unfinished exports"
+"""The kind of the cache's links to the hidden folders of exports and downloads."""
 KINDS = {
     "artifacts": ("artifacts/*",),
     "converted models": ("models/*/*", "adapters/*/*", "wheels/*"),
@@ -78,6 +81,11 @@ def survey_cache() -> CacheSurvey:
                 name = path.relative_to(root).as_posix()
                 num_bytes, used_at = _measure(path)
                 entries.append(CacheEntry(kind, name, num_bytes, used_at, name in in_use))
+    for link in list_scratch_links():
+        with suppress(FileNotFoundError):  # its export has just ended
+            num_bytes, used_at = _measure(link.readlink())
+            name = link.relative_to(root).as_posix()
+            entries.append(CacheEntry(EXPORTS, name, num_bytes, used_at, is_scratch_in_use(link)))
     return CacheSurvey(platform.node(), str(root), tuple(entries), tuple(_list_hub_models()))
 
 
@@ -139,6 +147,9 @@ def discard_new_models() -> Iterator[None]:
 
 def _remove_if_unused(root: Path, entry: CacheEntry) -> bool:
     path = root / entry.name
+    if entry.kind == EXPORTS:
+        return remove_scratch(path)
+
     trash = path.with_name(f".{path.name}{TRASH_SUFFIX}")
     if path.name.endswith(TRASH_SUFFIX):
         remove_tree(path)

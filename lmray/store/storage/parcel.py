@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from typing import Any
 from lmray.common.units import human_bytes
 from lmray.errors import ArtifactError, CapacityError
 from lmray.store.storage.files import folder_digests, fsync, move_folder, sha256_file
+from lmray.store.storage.scratch import Scratch, has_scratch, open_scratch
 
 PART_BYTES = 8 * 2**20
 
@@ -107,18 +107,23 @@ def stage_files(target: Path, *, overwrite: bool) -> Iterator[Path]:
     if not parent.is_dir() or not os.access(parent, os.W_OK | os.X_OK):
         raise ArtifactError(str(parent), "is not a folder that you can write to", hint="choose another folder")
 
-    with tempfile.TemporaryDirectory(dir=parent, prefix=".download-") as scratch:
-        staged = Path(scratch, "files")
+    # A download into a new folder that was killed at its very end has left its scratch folder beside the target.
+    if parent == target and has_scratch(target):
+        parent = target.parent
+
+    with open_scratch(target, parent) as scratch:
+        staged = scratch.folder / "files"
         staged.mkdir()
         yield staged
         if target.exists():
-            _move_files(staged, target, overwrite=overwrite)
+            _move_files(scratch, staged, target, overwrite=overwrite)
         else:
+            scratch.remember(staged)
             target.parent.mkdir(parents=True, exist_ok=True)
             move_folder(staged, target)
 
 
-def _move_files(staged: Path, target: Path, *, overwrite: bool) -> None:
+def _move_files(scratch: Scratch, staged: Path, target: Path, *, overwrite: bool) -> None:
     files = sorted(path for path in staged.rglob("*") if path.is_file())
     moves = {file: join_inside(target, file.relative_to(staged).as_posix()) for file in files}
     for file, path in moves.items():
@@ -128,6 +133,7 @@ def _move_files(staged: Path, target: Path, *, overwrite: bool) -> None:
             found = "exists with other content; nothing was written"
             raise ArtifactError(str(path), found, hint="choose another folder, or add `--force` to replace it")
 
+    scratch.remember(staged)
     for file, path in moves.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         fsync(file)

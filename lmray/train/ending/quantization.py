@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import tempfile
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -29,7 +30,7 @@ from lmray.models.exporting.compressed_tensors import (
     list_input_widths,
     write_compressed,
 )
-from lmray.models.exporting.export import FIDELITY_FILE, REFUSED_HINT, check_new_folder, export
+from lmray.models.exporting.export import FIDELITY_FILE, REFUSED_HINT, export
 from lmray.models.exporting.fidelity import MAX_SEQUENCES, Fidelity, check_fidelity
 from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading.load import get_pad_token_id, load_config, load_empty_model, load_tokenizer
@@ -55,6 +56,7 @@ from lmray.store.storage.files import (
     write_json,
     write_manifest,
 )
+from lmray.store.storage.scratch import check_new_folder, open_scratch
 from lmray.train.callbacks.pruning import select_calibration_rows
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 
@@ -232,10 +234,11 @@ def export_quantized(
     job: TrainJob | None,
     compare: bool,
     progress: ProgressCallback,
+    on_written: Callable[[], object] = lambda: None,
 ) -> dict[str, Any]:
     """Writes `artifact` to the new folder `target` in a compressed-tensors `scheme`, atomically. The data is that of
     `job`, by default the one that trained it. With `compare`, returns its fidelity and the validation loss before and
-    after, and raises ArtifactError if it is far from the original."""
+    after, and raises ArtifactError if it is far from the original. For `on_written`, see `export`."""
     check_new_folder(target)
     _check_language_model(artifacts, artifact)
     check_compressed_tensors("--quantize")
@@ -247,9 +250,9 @@ def export_quantized(
     prepared = job and prepare_training(job)
     device = "cuda" if torch.cuda.is_available() else "cpu"
     facts = dict[str, Any](type=scheme)
-    with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
-        source = Path(scratch, "merged")
-        written = Path(scratch, "quantized")
+    with open_scratch(target) as scratch:
+        source = scratch.folder / "merged"
+        written = scratch.folder / "quantized"
         export(artifacts, artifact, source, progress=progress, may_widen=False)  # the scheme names the type
         _check_source(artifact, source, prepared)
         calibration = list_calibration_sequences(job, prepared) if job and prepared else []
@@ -265,7 +268,8 @@ def export_quantized(
         if compare and prepared and prepared.reference_sequences:
             facts |= _measure_losses(source, written, prepared, device, progress)
         write_json(written / FIDELITY_FILE, facts)
-        move_folder(written, target)
+        scratch.move_to(written, target)
+        on_written()
     return facts
 
 

@@ -40,7 +40,7 @@ def front_matter(hub, name):
 
 
 def test_pushed_adapter_is_imported_with_equal_weights(cli, hub, artifact, tiny_model):
-    result = cli("artifacts", "export", "kept", "--push", "hf:someone/kept", "--private")
+    result = cli("artifacts", "export", "kept", "--push", "hf:someone/kept")
     assert (result.code, result.out) == (0, f"{constants.ENDPOINT}/someone/kept\n")
     repo = hub.repos["someone/kept"]
     assert repo.private and set(repo.files) == {*artifact.files, "README.md", ".gitattributes"}
@@ -63,7 +63,7 @@ def test_private_push_to_a_public_repository_uploads_nothing(cli, hub, artifact,
     if exists_before:
         hub.put("someone/kept", {})
 
-    result = cli("artifacts", "export", "kept", "--push", "hf:someone/kept", "--private")
+    result = cli("artifacts", "export", "kept", "--push", "hf:someone/kept")
 
     assert result.code == 2
     assert "someone/kept/settings" in result.err
@@ -75,6 +75,13 @@ def test_private_push_to_a_public_repository_uploads_nothing(cli, hub, artifact,
 def test_private_push_updates_a_private_repository(cli, hub, artifact):
     hub.put("someone/kept", {}, private=True)
     assert cli("artifacts", "export", "kept", "--push", "hf:someone/kept", "--private").code == 0
+    assert WEIGHTS in hub.repos["someone/kept"].files
+
+
+def test_public_push_creates_and_updates_a_public_repository(cli, hub, artifact):
+    for _ in range(2):
+        assert cli("artifacts", "export", "kept", "--push", "hf:someone/kept", "--public").code == 0
+    assert not hub.repos["someone/kept"].private
     assert WEIGHTS in hub.repos["someone/kept"].files
 
 

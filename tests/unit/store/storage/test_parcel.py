@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.store.storage import parcel
 from lmray.store.storage.files import write_atomic
@@ -47,7 +48,7 @@ def test_damage_in_the_last_file_leaves_nothing(tmp_path, end):
     before = set(tmp_path.iterdir())
     with pytest.raises(ArtifactError, match="`z`"):
         deliver(manifest, [part[:-1] + end], tmp_path / "out")
-    assert set(tmp_path.iterdir()) == before
+    assert set(tmp_path.iterdir()) - {cache_root()} == before
 
 
 @pytest.mark.parametrize("name", ["../../x", "{root}/x", "a/../../../x", "link/x"])
