@@ -42,7 +42,7 @@ MessageArgument = Annotated[
         metavar="MESSAGE", help="A single prompt. Without it, chat interactively or pipe a prompt to stdin."
     ),
 ]
-ServedName = Annotated[str | None, typer.Option(help="Model name at the endpoint. Default: the first one it lists.")]
+ServedName = Annotated[str | None, typer.Option(help="Model name at the endpoint. Default: its only tuned model.")]
 KeyFile = Annotated[Path | None, typer.Option(help="File with the endpoint's API key. Default: $LMRAY_API_KEY.")]
 MaxTokens = Annotated[
     int | None,

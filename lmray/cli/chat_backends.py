@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
+import sys
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, replace
@@ -41,16 +43,40 @@ class ChatBackend:
 
 def connect_endpoint(url: str, model: str | None, key_file: Path | None, **sampling: Any) -> ChatBackend:
     """Backend for an OpenAI-compatible endpoint. `sampling`: `max_tokens`, `temperature`. Raises ConfigError for an
-    unreadable API key, RemoteError if no model is given and the endpoint lists none."""
-    from lmray.serve.client import list_models, stream_chat_events
+    unreadable API key, and what `_choose_model` raises if no model is given."""
+    from lmray.serve.client import describe_models, list_models, stream_chat_events
 
     key = _read_key(key_file)
+    model = model or _choose_model(url, describe_models(url, api_key=key))
+    print_stderr(f"{url}: {model}")
     names = partial(list_models, url, api_key=key)
-    first = model or next(iter(names()), None)
-    if first is None:
+    return ChatBackend(model, names, partial(stream_chat_events, url, api_key=key, **sampling))
+
+
+def _choose_model(url: str, cards: Mapping[str, Mapping[str, Any]]) -> str:
+    """The only tuned model among the `cards` of `/v1/models`, or the only model; or else the one that the user types.
+
+    Raises:
+        RemoteError: The endpoint serves no model.
+        ConfigError: There are several, and no terminal to ask at.
+    """
+    if not cards:
         raise RemoteError(url, "serves no model")
-    print_stderr(f"{url}: {first}")
-    return ChatBackend(first, names, partial(stream_chat_events, url, api_key=key, **sampling))
+    chatting = [name for name, card in cards.items() if not card.get("task")] or list(cards)  # embedders have a task
+    tuned = [name for name in chatting if cards[name].get("parent") or cards[name].get("version")]
+    candidates = tuned or chatting
+    if len(candidates) == 1:
+        return candidates[0]
+
+    names = ", ".join(chatting)
+    answer = ""
+    if sys.stdin.isatty():
+        print_stderr(f"{url} serves {names}. Which model?")
+        answer = sys.stdin.readline().strip()
+    if answer not in cards:
+        hint = f"name one, as in `--model {shlex.quote(candidates[0])}`"
+        raise ConfigError(url, "serves several models", allowed=names, hint=hint)
+    return answer
 
 
 def _read_key(path: Path | None) -> str | None:

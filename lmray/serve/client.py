@@ -76,10 +76,15 @@ def stream_chat_events(
 
 def list_models(url: str, *, api_key: str | None = None) -> list[str]:
     """Names of the models at `url`. Raises as `stream_chat_events`."""
+    return list(describe_models(url, api_key=api_key))
+
+
+def describe_models(url: str, *, api_key: str | None = None) -> dict[str, dict[str, Any]]:
+    """The entries of `/v1/models` at `url`, by name. Raises as `stream_chat_events`."""
     with _translate_errors(url), httpx.Client(timeout=CONNECT_TIMEOUT_S, mounts=make_direct_mounts(url)) as client:
         response = client.get(f"{_base_url(url)}/v1/models", headers=_headers(api_key))
         _check_status(response, url)
-        return [entry["id"] for entry in response.json()["data"]]
+        return {entry["id"]: entry for entry in response.json()["data"]}
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from lmray.cli.chat_backends import connect_endpoint
 from lmray.config import dump
 from lmray.errors import CapacityError
 from lmray.inference.engines._native.worker import NativeEngine
@@ -32,6 +33,7 @@ from tests.unit.serve.fakes import FakeBackend
 
 pytestmark = pytest.mark.integration
 
+BASE = ("--model", "tiny")
 KEY = ApiKey(name="mine", sha256=hashlib.sha256(b"secret").hexdigest())
 
 
@@ -100,11 +102,34 @@ def type_in(monkeypatch):
 
 
 def test_single_prompt_to_endpoint(cli, url, backend):
-    result = cli("chat", url, "こんにちは", "--system", "be kind", "--max-tokens", 5)
+    result = cli("chat", url, *BASE, "こんにちは", "--system", "be kind", "--max-tokens", 5)
     assert (result.code, result.out) == (0, "はい！\n")
     [request] = backend.requests
     assert request.adapter is None and request.sampling.max_tokens == 5 and request.sampling.temperature == 0.0
     assert backend.prompts[0].startswith("<|im_start|>system\nbe kind<|im_end|>")
+
+
+@pytest.mark.parametrize(
+    ("cards", "chosen"),
+    [
+        ({"base": {}, "router": {"parent": "base"}}, "router"),
+        ({"base": {}, "pruned": {"version": "1"}, "search": {"version": "2", "task": "embed"}}, "pruned"),
+        ({"base": {}}, "base"),
+    ],
+)
+def test_only_tuned_model_answers(monkeypatch, cards, chosen):
+    monkeypatch.setattr(client, "describe_models", lambda url, api_key=None: cards)
+    assert connect_endpoint("http://127.0.0.1:9", None, None).default_model == chosen
+
+
+def test_user_chooses_among_several_tuned_models(cli, url, backend, type_in, monkeypatch):
+    monkeypatch.setattr(sys, "stdin", io.StringIO())
+    result = cli("chat", url, "hi")
+    assert result.code == 2 and "--model helper" in result.err and not backend.requests
+
+    type_in("helper")
+    assert cli("chat", url, "hi").code == 0
+    assert backend.requests[0].adapter == "helper"
 
 
 def test_piped_input_is_one_prompt(cli, url, backend, monkeypatch):
@@ -123,7 +148,7 @@ def test_empty_prompt_is_rejected(cli, monkeypatch, words):
 
 
 def test_json_output(cli, url):
-    payload = json.loads(cli("chat", url, "hi", "--json", "--max-tokens", 100).out)
+    payload = json.loads(cli("chat", url, *BASE, "hi", "--json", "--max-tokens", 100).out)
     assert payload["usage"].pop("prompt_tokens") > 0
     assert payload["usage"].pop("total_tokens") > 9
     assert payload == {
@@ -137,13 +162,13 @@ def test_json_output(cli, url):
 
 def test_json_needs_single_prompt(cli, url, type_in):
     type_in("hi")
-    result = cli("chat", url, "--json")
+    result = cli("chat", url, *BASE, "--json")
     assert result.code == 2 and json.loads(result.out)["status"] == "failed" and "single prompt" in result.err
 
 
 def test_conversation_sends_history(cli, url, backend, type_in):
     type_in("one", "", "two", "/quit", "three")
-    result = cli("chat", url)
+    result = cli("chat", url, *BASE)
     assert (result.code, result.out) == (0, "はい！\nはい！\n")
     assert "one<|im_end|>" in backend.prompts[1] and "assistant\nはい！<|im_end|>" in backend.prompts[1]
     assert len(backend.requests) == 2
@@ -151,7 +176,7 @@ def test_conversation_sends_history(cli, url, backend, type_in):
 
 def test_slash_commands(cli, url, backend, type_in):
     type_in("one", "/reset", "/system 親切に", "/model helper", "two", "/system", "//three", "/model", "/help")
-    result = cli("chat", url)
+    result = cli("chat", url, *BASE)
     assert result.code == 0
     assert [request.adapter for request in backend.requests] == [None, "helper", "helper"]
     assert "one" not in backend.prompts[1] and backend.prompts[1].startswith("<|im_start|>system\n親切に<|im_end|>")
@@ -170,7 +195,7 @@ def test_slash_commands(cli, url, backend, type_in):
 )
 def test_mistyped_command_is_reported_and_not_sent(cli, url, backend, type_in, line, found):
     type_in(line, "one")
-    result = cli("chat", url)
+    result = cli("chat", url, *BASE)
     assert result.code == 0 and found in result.err
     assert len(backend.requests) == 1 and backend.requests[0].adapter is None
 
@@ -184,7 +209,7 @@ def test_failed_prompt_is_reported_and_not_in_history(cli, url, backend, type_in
 
     monkeypatch.setattr(backend, "_trouble", trouble)
     type_in("one", "two")
-    result = cli("chat", url)
+    result = cli("chat", url, *BASE)
     assert (result.code, result.out) == (0, "はい！\n")
     assert "too many requests are waiting" in result.err and "one" not in backend.prompts[1]
 
@@ -195,7 +220,7 @@ def test_ctrl_c_interrupts_response_but_not_chat(cli, url, type_in, monkeypatch,
     seen.interrupts_at = "はい"
     monkeypatch.setattr(sys, "stdout", seen)
     type_in("one", "/quit")
-    result = cli("chat", url)
+    result = cli("chat", url, *BASE)
     assert result.code == 0 and "(stopped)" in result.err
     assert seen.getvalue() == "> はい\n> "
     assert backend.closing.wait(60)
@@ -206,7 +231,7 @@ def test_interrupted_response_stays_in_history(cli, url, type_in, monkeypatch, b
     seen.interrupts_at = "は"
     monkeypatch.setattr(sys, "stdout", seen)
     type_in("one", "two")
-    assert cli("chat", url).code == 0
+    assert cli("chat", url, *BASE).code == 0
     assert "assistant\nは<|im_end|>" in backend.prompts[1]
 
 
@@ -217,7 +242,7 @@ def test_ctrl_c_ends_single_prompt(cli, url, backend, monkeypatch, as_json):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(client, "stream_chat_events", answer)
-    result = cli("chat", url, "one", *(["--json"] if as_json else []))
+    result = cli("chat", url, *BASE, "one", *(["--json"] if as_json else []))
     assert result.code == 130
     if as_json:
         assert (json.loads(result.out)["status"], json.loads(result.out)["answer"]) == ("stopped", "は")
@@ -237,7 +262,7 @@ def test_ctrl_c_at_prompt_discards_line(cli, url, backend, type_in, monkeypatch)
     interrupted: list[bool] = []
     type_in()
     monkeypatch.setattr("builtins.input", typed)
-    assert cli("chat", url).out == "はい！\n"
+    assert cli("chat", url, *BASE).out == "はい！\n"
     assert interrupted and len(backend.requests) == 1
 
 
@@ -247,7 +272,7 @@ def test_api_key_from_file_or_environment(cli, locked_url, tmp_path, monkeypatch
     path.write_text("secret\n")
     if place != "file":
         monkeypatch.setenv("LMRAY_API_KEY", "secret" if place == "environment" else "of another endpoint")
-    result = cli("chat", locked_url, "hi", *(["--api-key-file", path] if place != "environment" else []))
+    result = cli("chat", locked_url, *BASE, "hi", *(["--api-key-file", path] if place != "environment" else []))
     assert (result.code, result.out) == (0, "はい！\n")
     assert "secret" not in result.err
 
@@ -256,7 +281,7 @@ def test_api_key_from_file_or_environment(cli, locked_url, tmp_path, monkeypatch
 def test_wrong_api_key_hint_names_variable(cli, locked_url, monkeypatch, key):
     if key:
         monkeypatch.setenv("LMRAY_API_KEY", key)
-    result = cli("chat", locked_url, "hi")
+    result = cli("chat", locked_url, *BASE, "hi")
     assert result.code == 2 and "HTTP 401" in result.err and "hint: put an API key into LMRAY_API_KEY" in result.err
 
 
@@ -266,7 +291,7 @@ def test_unknown_endpoint_model(cli, url):
 
 
 def test_endpoint_without_models(cli, monkeypatch):
-    monkeypatch.setattr(client, "list_models", lambda url, api_key=None: [])
+    monkeypatch.setattr(client, "describe_models", lambda url, api_key=None: {})
     result = cli("chat", "http://here", "hi")
     assert result.code == 1 and "serves no model" in result.err
 

@@ -36,16 +36,16 @@ def url(root, backend):
 
 
 def test_images_reach_the_endpoint_and_reasoning_stays_off_stdout(cli, url, root, backend):
-    result = cli("chat", url, "What?", "--image", root / "1.png", "--image", root / "0.png")
+    result = cli("chat", url, "--model", "tiny", "What?", "--image", root / "1.png", "--image", root / "0.png")
     assert (result.code, result.out) == (0, "Noise.\n") and "Look." in result.err
     assert [image.read_bytes() for image in backend.requests[0].images] == [make_image_bytes(1), make_image_bytes(0)]
-    assert json.loads(cli("chat", url, "What?", "--json").out)["reasoning"] == "Look."
+    assert json.loads(cli("chat", url, "--model", "tiny", "What?", "--json").out)["reasoning"] == "Look."
 
 
 def test_image_is_attached_during_a_chat_and_stays_in_it(cli, url, root, backend, monkeypatch):
     lines = ["one", f"/image {root}/missing.png", f"/image {root}/0.png", "two", "three", "/reset", "four"]
     monkeypatch.setattr(sys, "stdin", Terminal("\n".join(lines) + "\n"))
-    assert "missing.png is not a file" in cli("chat", url).err
+    assert "missing.png is not a file" in cli("chat", url, "--model", "tiny").err
     assert [len(request.images) for request in backend.requests] == [0, 1, 1, 0]
 
 
