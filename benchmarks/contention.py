@@ -81,7 +81,7 @@ def serve_in_turns(source: str) -> None:
     folder = find_model(source).folder
     tokenizer = load_tokenizer(folder)
     engines = {}
-    for config in (Native(max_length=256), LlamaCpp(max_length=256)):
+    for config in (Native(max_length=256), LlamaCpp(max_length=256, gguf_type="q8_0")):
         model = load_model_for_engine(config, folder, dtype="float32", device="cpu")
         try:
             engines[config.name] = config.start(model, stop_token_ids=(), threads=THREADS, tokenizer=tokenizer)

@@ -153,6 +153,8 @@ def _run_endpoint(root: Path, name: str, settings: Settings):
         "resources": {"cpus_per_worker": settings.threads},
         "storage": str(root / "store"),
     }
+    if engine == "llama_cpp":  # as the bare server's file
+        job["engine"]["gguf_type"] = "q8_0"
     (root / f"{engine}.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
     return run_server(
         [sys.executable, "-m", "lmray", "run", str(root / f"{engine}.yaml")], port, root / f"{engine}.log"

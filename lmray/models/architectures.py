@@ -69,6 +69,8 @@ class Architecture:
     vllm_since: Release | None = None
     """The first vLLM that loads it, if 0.32 does not. `lmray.inference.engines._vllm.support` has the limits of its
     adapters."""
+    differs_on_vllm: bool = False
+    """Whether its outputs on vLLM were seen to differ from those of `transformers`, so that `auto` avoids vLLM."""
     vllm_head_dim_since: Release | None = None
     """The first vLLM that reads its `head_dim`, if earlier ones take the hidden size over the heads instead. These
     cannot load it once it has lost heads."""
@@ -98,13 +100,14 @@ _ROWS = (
     Architecture("qwen3_vl", prefix_sharing=True, causal_images=True),
     Architecture("qwen3_5", recurrence="gated_delta_rule", liger_kernels=True, causal_images=True),
     Architecture("qwen3_5_text", recurrence="gated_delta_rule", liger_kernels=True),
-    Architecture("qwen3_5_moe", recurrence="gated_delta_rule", causal_images=True),
+    Architecture("qwen3_5_moe", recurrence="gated_delta_rule", causal_images=True, differs_on_vllm=True),
     Architecture("qwen4", recurrence="gated_delta_rule", causal_images=True, vllm_since=FUTURE_VLLM),
     Architecture("qwen4_moe", recurrence="gated_delta_rule", causal_images=True, vllm_since=(0, 36)),
-    Architecture("qwen3_5_moe_text", recurrence="gated_delta_rule"),
+    Architecture("qwen3_5_moe_text", recurrence="gated_delta_rule", differs_on_vllm=True),
     Architecture("qwen4_text", recurrence="gated_delta_rule", vllm_since=FUTURE_VLLM),
     Architecture("qwen4_moe_text", recurrence="gated_delta_rule", vllm_since=FUTURE_VLLM),
     Architecture("qwen3_next", recurrence="gated_delta_rule"),
+    Architecture("glm4_moe_lite", differs_on_vllm=True),
     Architecture("nemotron_h", recurrence="mamba2"),
     *(Architecture(name, embeds_images_only=True) for name in ("idefics3", "smolvlm", "llava", "mistral3")),
     Architecture("mistral4", vllm_since=FUTURE_VLLM),  # in the format of `transformers`

@@ -17,7 +17,7 @@ from lmray.inference.engines.best_available import BestAvailable
 from lmray.inference.engines.llama_cpp import LlamaCpp
 from lmray.inference.engines.vllm import Vllm
 from lmray.job.serve import SingleModelJob
-from lmray.models.architectures import ARCHITECTURES, FUTURE_VLLM, format_release
+from lmray.models.architectures import ARCHITECTURES, FUTURE_VLLM, format_release, get_architecture
 from lmray.models.pooling.spec import get_pooling_task
 from lmray.serve.default_engine import INSTALL_HINT
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 _LABELS = {"vllm": "vLLM", "llama_cpp": "llama.cpp"}
+_VLLM_ENCODERS = ("bert", "roberta", "xlm-roberta", "modernbert")
+"""The embedders and rerankers that every tested vLLM has. `ARCHITECTURES` lists only models that generate."""
 _LAST_KNOWN_VLLM = (FUTURE_VLLM[0], FUTURE_VLLM[1] - 1)
 
 
@@ -140,6 +142,8 @@ def choose_engine(
         reason = availability.problem
     elif name == "llama_cpp" and getattr(job.engine, "gguf_type", None) == "q4_k_m" and not availability.can_quantize:
         reason = "`q4_k_m` needs `llama-quantize`, which is not on all of the replicas' nodes"
+    elif name == "vllm" and (doubt := _find_doubt_about_vllm(model, availability)):
+        reason = f"{doubt}; `engine=vllm` takes it all the same"
     else:
         try:
             engine = _make_engine(name, job, model, min_length)
@@ -150,7 +154,7 @@ def choose_engine(
                 reason += " (the nodes' release is not known, so the limits of the known ones apply)"
             refused_by = name
         else:
-            return EngineChoice(engine, _describe_preferred(name, model, availability))
+            return EngineChoice(engine, _describe_preferred(name, availability))
 
     if 0 < job.resources.num_gpus < 1:
         found = f"only vLLM stays within {job.resources.num_gpus} of a GPU, and {reason}"
@@ -159,14 +163,29 @@ def choose_engine(
     return EngineChoice(engine, reason, refused_by)
 
 
-def _describe_preferred(name: str, model: PreTrainedModel, availability: Availability) -> str:
-    """vLLM runs many more architectures than lmray lists, so it gets the others too, but without a promise."""
+def _find_doubt_about_vllm(model: PreTrainedModel, availability: Availability) -> str | None:
+    """Why vLLM may answer wrongly or not at all. vLLM has many more architectures than lmray lists, so its own table
+    decides for the others."""
+    config = model.config
+    for model_type in (config.model_type, config.get_text_config().model_type):
+        if get_architecture(model_type).differs_on_vllm:
+            return f"the outputs of a `{model_type}` on vLLM differ from those that it was trained and scored with"
+    if config.model_type in ARCHITECTURES or config.model_type in _VLLM_ENCODERS:
+        return None
+
+    tables = [installation.architectures for installation in availability.installations]
+    if not tables or not all(tables):
+        return f"whether the nodes' vLLM runs a `{config.model_type}` is not checked"
+    classes = {type(model).__name__, *(config.architectures or ())}
+    if any(classes.isdisjoint(table) for table in tables):
+        return f"the nodes' vLLM has no code for a `{config.model_type}`"
+    return None
+
+
+def _describe_preferred(name: str, availability: Availability) -> str:
     found = f"the replicas' nodes have {_LABELS[name]}"
-    advice = "set `engine=native` if it does not start"
-    if model.config.model_type not in ARCHITECTURES:
-        return f"{found}; whether it runs a `{model.config.model_type}` is not checked, so {advice}"
     if availability.has_unknown_release:
-        return f"{found}; its release is not known, so {advice}"
+        return f"{found}; its release is not known, so set `engine=native` if it does not start"
     return f"{found}, and it runs this job"
 
 

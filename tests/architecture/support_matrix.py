@@ -40,6 +40,8 @@ def _describe_vllm(row: Architecture) -> str:
         return "not checked"
     if row.vllm_since == FUTURE_VLLM:
         return "no"
+    if row.differs_on_vllm:
+        return "differs; only with `engine: vllm`"
     if row.vllm_since is not None:
         return f"from {format_release(row.vllm_since)}"
     if row.vllm_head_dim_since is not None:

@@ -1,4 +1,4 @@
-"""llama.cpp as an engine: `llama-server` runs as a subprocess on a GGUF conversion of the model, quantized by default.
+"""llama.cpp as an engine: `llama-server` runs as a subprocess on a GGUF conversion of the model.
 
 The server listens on loopback with a private API key and exits with the engine. For its arguments see
 tools/server/README.md in https://github.com/ggml-org/llama.cpp. Tested with build 9222 on CPUs. Not tested on a GPU.
@@ -36,7 +36,7 @@ _TYPE_BY_DTYPE = {"float32": "f32", "float16": "f16", "bfloat16": "bf16"}
 
 
 class LlamaCpp(EngineConfig):
-    """Starts llama.cpp's `llama-server` on a quantized copy of the model, for CPUs."""
+    """Starts llama.cpp's `llama-server` on a GGUF copy of the model, which may be quantized, for CPUs."""
 
     needs_weights: ClassVar[bool] = False
     excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key.union(
@@ -44,7 +44,7 @@ class LlamaCpp(EngineConfig):
     )
     max_batch_size: Annotated[int, Field(ge=1, le=256)] = 8
     """Maximum number of sequences in a batch, up to 256. The KV cache for all of them is allocated at the start."""
-    gguf_type: Literal["q8_0", "q4_k_m", "f16", "bf16", "f32"] = "q8_0"
+    gguf_type: Literal["q8_0", "q4_k_m", "f16", "bf16", "f32"] = "f32"
     """Type of the model's matrices. `q8_0` and `q4_k_m` quantize to 8 and about 4 bits, which changes completions.
     `f32` also keeps the KV cache in float32, and gives the greedy text of `native` in float32."""
     programs: Annotated[str | None, HoldsPath()] = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -17,10 +18,12 @@ from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve import prepare
-from lmray.serve.engine_choice import Availability
+from lmray.serve.engine_choice import Availability, find_availability
 from lmray.serve.later_adapters import sample_later_adapters
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import write_atomic
 from lmray.store.storage.store import open_store
+from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.evaluation import check_evaluation_engine
@@ -148,9 +151,27 @@ def test_override_in_the_docs_works_on_a_file_with_a_gguf_type(tmp_path):
     assert {load(path, override).engine.name for override in overrides} == {"vllm"}
 
 
-def test_plan_promises_nothing_for_an_unlisted_architecture(tmp_path):
-    reason = plan(make_job(save_model(tmp_path, "starcoder2"))).engine_choice.reason
-    assert "not checked" in reason and "runs this job" not in reason
+@pytest.mark.parametrize(
+    ("table", "engine"), [(["Starcoder2ForCausalLM"], "vllm"), (["LlamaForCausalLM"], "native"), ([], "native")]
+)
+def test_unlisted_architecture_goes_to_a_vllm_that_has_it(tmp_path, monkeypatch, table, engine):
+    package = tmp_path / "site/vllm"
+    entries = "".join(f'    "{name}": (\n"module", "{name}"),\n' for name in table)
+    retired = '_PREVIOUSLY_SUPPORTED_MODELS = {"Starcoder2ForCausalLM": "0.10.2"}'
+    write_atomic(package / "model_executor/models/registry.py", f"_MODELS = {{\n{entries}}}\n{retired}")
+    write_atomic(package / "__init__.py", "raise RuntimeError('too slow to import')")
+    write_atomic(tmp_path / "site/vllm-0.32.0.dist-info/METADATA", "Name: vllm\nVersion: 0.32.0\n")
+    monkeypatch.setattr(Installation, "make_environment", lambda _: {"PYTHONPATH": str(package.parent)})
+
+    installed = {"": find_availability("vllm", python=sys.executable)}
+    job = make_job(save_model(tmp_path / "model", "starcoder2"))
+    assert prepare.prepare_models(job, is_running=True, installed=installed)[""].engine_choice.engine.name == engine
+
+
+@pytest.mark.parametrize("family", ["glm4_moe_lite", "qwen3_5_moe"])
+def test_architecture_that_differs_on_vllm_is_not_sent_there(tmp_path, family):
+    choice = plan(make_job(tiny_family_folder(tmp_path, family))).engine_choice
+    assert choice.engine.name == "native" and "differ" in choice.reason
 
 
 def test_refusal_does_not_contradict_itself(tmp_path):

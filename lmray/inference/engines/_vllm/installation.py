@@ -6,7 +6,7 @@ import os
 import re
 import shutil
 import subprocess
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from lmray.common.logs import get_logger
@@ -32,7 +32,16 @@ def find_version():
     return version(name) + ("+cpu" if "cpu" in name else "")
 """
 """Also for builds with another name. vLLM recognizes its CPU build by the suffix."""
-_DESCRIBE = f"{_FIND_VERSION}print(find_version(), any(metadata.distributions(name={BNB_PLUGIN!r})))"
+_DESCRIBE = rf"""{_FIND_VERSION}
+import importlib.util, pathlib, re
+spec = importlib.util.find_spec("vllm")
+folders = getattr(spec, "submodule_search_locations", None) or []
+paths = [pathlib.Path(folder, "model_executor/models/registry.py") for folder in folders]
+registry = "".join(path.read_text(encoding="utf-8") for path in paths if path.is_file())
+architectures = re.findall(r'"(\w+)":\s*\(', registry)
+print(find_version(), any(metadata.distributions(name={BNB_PLUGIN!r})), *architectures)
+"""
+"""Reads vLLM's table of models as text, since importing it takes many seconds."""
 _MAIN = f"""{_FIND_VERSION}
 import runpy
 found = find_version()
@@ -54,6 +63,8 @@ class Installation:
     version: str | None = None
     """None for a command that has no interpreter beside it."""
     has_bnb_plugin: bool = False
+    architectures: frozenset[str] = field(default=frozenset(), repr=False)
+    """The names of the model classes that it has code for; empty if they are not known."""
 
     @property
     def release(self) -> Release | None:
@@ -94,15 +105,21 @@ def find_installation(python: str | None) -> Installation:
 
 
 def _read_packages(python: Path, installation: Installation) -> Installation:
-    """`installation` with its version and plug-in, if `python` has vLLM."""
+    """`installation` with its version, plug-in and architectures, if `python` has vLLM."""
     command = [python, "-c", _DESCRIBE]
     try:
         output = subprocess.check_output(command, env=installation.make_environment(), stderr=subprocess.DEVNULL)
     except (OSError, subprocess.CalledProcessError):
         return installation
     last_line = output.decode(errors="replace").strip().rpartition("\n")[2]
-    version, _, has_plugin = last_line.partition(" ")
-    return replace(installation, version=version or None, has_bnb_plugin=has_plugin == "True")
+    version, _, rest = last_line.partition(" ")
+    has_plugin, _, architectures = rest.partition(" ")
+    return replace(
+        installation,
+        version=version or None,
+        has_bnb_plugin=has_plugin == "True",
+        architectures=frozenset(architectures.split()),
+    )
 
 
 def _check_version(installation: Installation, python: Path) -> None:

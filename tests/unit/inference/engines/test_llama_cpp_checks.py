@@ -93,8 +93,8 @@ def test_settings_that_would_be_ignored_are_refused():
     }
     for hint, fields in cases.items():
         with pytest.raises(ValueError, match=hint):
-            LlamaCpp().check_spec(ModelSpec.model_validate({"source": "x", **fields}))
-    LlamaCpp(gguf_type="f32").check_spec(ModelSpec(source="x", dtype="float32"))
+            LlamaCpp(gguf_type="q8_0").check_spec(ModelSpec.model_validate({"source": "x", **fields}))
+    LlamaCpp().check_spec(ModelSpec(source="x", dtype="float32"))  # the default quantizes nothing
     with pytest.raises(ValueError, match="`--host=example`, which the engine sets"):
         LlamaCpp(arguments=("--host=example",))
 
@@ -121,7 +121,7 @@ def test_model_is_converted_once_per_weights_config_and_type(model_folder, tmp_p
 
 def test_footprint_is_that_of_the_gguf_file(model_folder, empty):
     job = ServeJob.model_validate(
-        {"name": "x", "model": {"source": str(model_folder)}, "engine": {"name": "llama_cpp"}}
+        {"name": "x", "model": {"source": str(model_folder)}, "engine": {"name": "llama_cpp", "gguf_type": "q8_0"}}
     )
     footprint = estimate_footprint(
         job, model_folder, find_machines(on_gpu=False, cluster=False), num_seqs=3, num_tokens=5
