@@ -6,7 +6,7 @@ with versions that ran. The driver records base and merged models, and the gatew
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 
 from pydantic import TypeAdapter, ValidationError
@@ -19,6 +19,7 @@ from lmray.store.storage.store import Store
 
 _KEY = "endpoints/{}/last-served.json"
 _ADAPTERS_KEY = "endpoints/{}/last-served-adapters.json"
+_COMMITS_KEY = "endpoints/{}/last-served-commits.json"
 logger = get_logger(__name__)
 
 
@@ -58,6 +59,24 @@ def read_last_served(store: Store, endpoint: str) -> list[LastServed]:
         else:
             logger.warning("%s: %s is gone, which `%s` last served", endpoint, model.version, model.model)
     return existing
+
+
+def write_last_commits(store: Store, endpoint: str, commits: Mapping[str, str]) -> None:
+    """Records the commit of each embedder or reranker from the Hub, by its id. A failure is only logged."""
+    try:
+        store.put(_COMMITS_KEY.format(endpoint), encode_document(read_last_commits(store, endpoint) | dict(commits)))
+    except (LmrayError, OSError) as error:
+        logger.warning("%s: the commits of its models cannot be recorded for a restart: %s", endpoint, error)
+
+
+def read_last_commits(store: Store, endpoint: str) -> dict[str, str]:
+    """What `write_last_commits` has recorded. Raises ArtifactError for a corrupt record."""
+    key = _COMMITS_KEY.format(endpoint)
+    try:
+        return TypeAdapter(dict[str, str]).validate_json(store.get(key) or b"{}")
+    except ValidationError:
+        hint = "remove it, and set `model.revision` to the commit that your index was built with"
+        raise ArtifactError(f"{store.location}/{key}", "is corrupt: not a list of commits", hint=hint) from None
 
 
 def write_last_adapters(store: Store, endpoint: str, adapters: Sequence[LastServed]) -> None:

@@ -52,7 +52,7 @@ from lmray.serve.gpu_defaults import (
 )
 from lmray.serve.gpu_memory import fit_to_gpu
 from lmray.serve.keys import ApiKey
-from lmray.serve.last_served import read_last_served
+from lmray.serve.last_served import read_last_commits, read_last_served
 from lmray.serve.later_adapters import list_template_targets, sample_later_adapters
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan, get_artifact_ref
@@ -131,18 +131,23 @@ def prepare_models(
 
 
 def _keep_search_version(job: SingleModelJob, running: ServePlan | None) -> SingleModelJob:
-    """`job` with a fixed version, if it names an embedder or a reranker for search without a stage. The vectors of
-    another version would not match an index, so that is the version which the endpoint serves or has last served."""
-    followed = parse_stage(job)
-    if followed is None or not job.has_bare_artifact:
+    """`job` with a fixed version, if it names an embedder or a reranker for search without a stage or a revision. The
+    vectors of another version would not match an index, so that is the version which the endpoint serves or has last
+    served."""
+    if job.model.revision is None and not job.model.source.startswith(ARTIFACT_PREFIX):
+        commit = read_last_commits(open_store(job.storage), job.name).get(job.model.source)
+        if commit is not None:
+            return job.model_copy(update={"model": job.model.model_copy(update={"revision": commit})})
+    if not _names_no_version(job):
         return job
+    name = job.model.source.removeprefix(ARTIFACT_PREFIX).partition("@")[0]
 
     registry = Artifacts(open_store(job.storage))
     try:
         served = [model.version for model in read_last_served(registry.store, job.name)]
         if running is not None:
             served.insert(0, running.source.removeprefix(ARTIFACT_PREFIX))
-        ref = next((ref for ref in served if ref.startswith(f"{followed.name}@")), None)
+        ref = next((ref for ref in served if ref.startswith(f"{name}@")), None)
         version = registry.find(ref or assume_first_versions(job).model.source.removeprefix(ARTIFACT_PREFIX))
         saved = SavedModel.from_artifact(registry, version)
     except ArtifactError:  # the plan reports it, and a resume tries other versions
@@ -151,12 +156,18 @@ def _keep_search_version(job: SingleModelJob, running: ServePlan | None) -> Sing
         return job
 
     model = job.model.model_copy(update={"source": f"{ARTIFACT_PREFIX}{version.ref}"})
-    return job.model_copy(update={"model": model, "adapters": ()})
+    adapters = () if job.has_bare_artifact else job.adapters
+    return job.model_copy(update={"model": model, "adapters": adapters})
+
+
+def _names_no_version(job: SingleModelJob) -> bool:
+    """Whether the job has written its model as `artifact:NAME`, whether or not lmray has added a stage."""
+    return job.has_bare_artifact or (job.model.source.startswith(ARTIFACT_PREFIX) and "@" not in job.model.source)
 
 
 def keeps_version(job: SingleModelJob, plan: ServePlan) -> bool:
     """Whether the model of `plan` is for search, and so does not follow the stage that lmray has given its `job`."""
-    return job.has_bare_artifact and plan.pooling is not None and not plan.stage and plan.unmerged is None
+    return _names_no_version(job) and plan.pooling is not None and not plan.stage and plan.unmerged is None
 
 
 def _describe_nodes(

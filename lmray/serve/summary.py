@@ -59,7 +59,8 @@ def _describe_choices(job: SingleModelJob, plan: ServePlan) -> list[str]:
     if plan.unmerged is not None and plan.unmerged.name in plan.adapters and "adapters" not in job.model_fields_set:
         lines.append(f"chosen     adapters: {plan.unmerged.name}; a merge could round its training away")
     if keeps_version(job, plan):
-        hint = f"`model: {job.model.source}` follows promotions"
+        followed = job.model.source if "@" in job.model.source else f"{job.model.source}@production"
+        hint = f"`model: {followed}` follows promotions"
         lines.append(f"chosen     model: {plan.source}; it stays, since an index needs one version's vectors; {hint}")
     is_sized_by_vllm = get_engine_name(job, plan) == "vllm" and plan.chosen_length is None
     if plan.fixed_length is None and plan.pooling is None and not is_sized_by_vllm:

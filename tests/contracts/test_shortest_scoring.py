@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -310,6 +311,30 @@ def test_a_search_model_changes_only_if_its_job_asks(promote_embedder, source, h
     updated = start(job.changed({"engine.max_batch_size": 3}), previous=(job, serving.plans))
     for state in (updated, start(job, is_resumed=True), start(job)):
         assert state.list_groups()[0].plan.source == (second if follows else first)
+
+
+def test_a_search_model_without_any_stage_stays_at_a_restart(promote_embedder):
+    first = promote_embedder()
+    job = ServeJob(name="app", model="artifact:own", adapters=[])
+    start(job)
+    promote_embedder()
+    assert start(job).list_groups()[0].plan.source == first
+
+
+def test_a_search_model_from_the_hub_stays_at_its_commit(tmp_path, monkeypatch):
+    folders = {commit: save_model(tmp_path / commit, "encoder", seed=seed) for seed, commit in enumerate("ab")}
+    branches = {"main": "a"}
+
+    def download(source, revision, **_):
+        commit = branches.get(revision or "main", revision)
+        return SimpleNamespace(folder=folders[commit], commit=commit, digests={}, skipped={})
+
+    monkeypatch.setattr("lmray.models.loading.source.download_model", download)
+    job = ServeJob(name="app", model="someone/search")
+    start(job)
+    branches["main"] = "b"
+    assert start(job).list_groups()[0].plan.revision == "a"
+    assert start(job.changed({"model.revision": "main"})).list_groups()[0].plan.revision == "b"
 
 
 def test_a_generated_endpoint_keeps_a_stage_that_was_named_for_a_search_model(promote_embedder):

@@ -15,7 +15,7 @@ from lmray.errors import RemoteError
 from lmray.job.serve import ServeJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, RollingUpdater
-from lmray.serve.last_served import LastServed, write_last_served
+from lmray.serve.last_served import LastServed, write_last_commits, write_last_served
 from lmray.serve.models.catalog import POLL_INTERVAL_S
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import keeps_version, parse_stage, plan_promotion
@@ -193,12 +193,17 @@ def record_last_served(serving: EndpointState) -> None:
     and rerankers, which a job without a stage keeps."""
     groups = serving.list_groups()
     models = []
+    commits = {}
     for group in groups:
         if (followed := _get_followed(group)) is not None:
             models.append(LastServed(group.followed_name, str(followed), _to_ref(group.followed_source)))
         elif group.plan.pooling is not None and group.plan.source.startswith(ARTIFACT_PREFIX):
             version = _to_ref(group.plan.source)
             models.append(LastServed(group.name, version, version))
+        elif group.plan.pooling is not None and group.plan.revision is not None:
+            commits[group.plan.source] = group.plan.revision
+    if commits:
+        write_last_commits(open_store(groups[0].base.store, retry=None), serving.job.name, commits)
     if models:
         plan = groups[0].base
         write_last_served(open_store(plan.store, retry=None), serving.job.name, models, kept=dict(plan.unavailable))
