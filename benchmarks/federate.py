@@ -5,7 +5,7 @@
 
 SmolLM2-135M learns one-word labels for twelve intents of BANKING77. The sites have speeds 1, 1/2, 1/4 and 1/4 and
 equally many rows. On the split `skewed` each has three intents, and on `even` a share of all. `aligned` has the rows of
-`even`, but all sites see the same labels in each step. The sites take turns in this process (`federate_sites.py`). Time
+`even`, in files that are all sorted in the same way. The sites take turns in this process (`federate_sites.py`). Time
 is counted, not measured: a step takes 1 over the site's speed, transfers and set-up take none, and every arm gets the
 time of 64 steps at the fastest site. The table also has the time from which an arm stays at or above the final accuracy
 of one plan for all with the same seed, so that arm always runs.
@@ -143,8 +143,8 @@ def read_intents(path: Path) -> dict[str, list[str]]:
 def write_data(folder: Path, seed: int, own_share: float, *, is_aligned: bool = False) -> SeedData:
     """Writes the files of a seed. An intent's owner holds `own_share` of its training rows, and the others the rest.
 
-    All sites shuffle their rows with the job's seed. If their files had the same labels in the same order, they would
-    all see the same labels in each step. So each file gets its own order, unless `is_aligned` asks for that fault.
+    Each file gets its own order. With `is_aligned`, all have the same labels in the same order, so that only the sites'
+    own seeds keep them from seeing the same labels in each step.
     """
     source = Path(os.environ["LMRAY_BENCH_DATA"]) / "banking77"
     train = read_intents(source / "train.csv")

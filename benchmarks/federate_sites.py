@@ -26,7 +26,7 @@ from lmray.federate.aggregation import SiteUpload, make_aggregation_mode
 from lmray.federate.jobs import get_site_place, make_site_job
 from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.federate.record import ADAPTER_FOLDER, get_round_folder, read_rounds
-from lmray.federate.site_worker import SiteWorker
+from lmray.federate.site_worker import SiteWorker, get_policy_seed
 from lmray.job import FederateJob, Site
 from lmray.store.runs.storage import open_run_storage
 
@@ -70,7 +70,7 @@ class CountedSites:
         own = folder / "own"
         inputs = self.mode.make_round_inputs(request, own if request.own else None, folder / "given")
         model = self.classifier.make_model(inputs.get("base_deltas", {}))
-        adapted = job.adapter.attach(model, seed=job.train.seed)
+        adapted = job.adapter.attach(model, seed=get_policy_seed(self.job.job, request))
         weights = [weight for weight in adapted.parameters() if weight.requires_grad]
         optimizer = torch.optim.AdamW(weights, weight_decay=job.train.weight_decay, fused=True)
         if request.own:

@@ -29,8 +29,8 @@ def partition_dataset(job: FederateJob) -> None:
     if all(path.is_file() for path in files.values()):
         return
 
-    # All sites draw their batches with the job's seed. Without an order of their own, the sites of a dataset that is
-    # sorted by label would all see the same labels in each step. The first site keeps the order of plain training.
+    # The sites of a stored federation may all draw their batches with one seed, and their files must stay as they were.
+    # So each site has an order of its own here too. The first site keeps the order of plain training.
     partitions = make_partitions(job)
     for index, site in enumerate(job.sites):
         lines = partitions[site.name].removesuffix("\n").split("\n")

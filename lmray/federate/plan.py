@@ -33,6 +33,9 @@ MIN_RANK_FRACTION = 0.25
 RANK_UTILITY_SCALE = 4.0
 """A layer's utility at rank r is log(1 + r / RANK_UTILITY_SCALE): diminishing returns."""
 
+SEED_SPACING = 2**16
+"""Between the seeds of two sites, which also add the number of a round."""
+
 
 @dataclass(frozen=True)
 class SiteCapacity:
@@ -106,6 +109,9 @@ class SitePlan:
     """See `SiteCapacity`."""
     rate: float = 1.0
     """Multiplier of the job's learning rate."""
+    seed_offset: int = 0
+    """What the site adds to the seed of its data's order. With one seed, sites whose files are sorted alike would all
+    see the same labels in each step."""
 
     def to_overrides(self) -> dict[str, Any]:
         """The plan as job overrides, by dotted key."""
@@ -279,6 +285,7 @@ def _make_site_plan(
         num_bytes,
         bits=capacity.bits,
         weights=capacity.weights,
+        seed_offset=SEED_SPACING * [site.name for site in job.sites].index(capacity.site.name),
     )
 
 

@@ -507,19 +507,21 @@ def check_initial_adapter(job: FederateJob, request: TrainRequest, plans: Collec
 
 def _get_schedule_overrides(job: FederateJob, plan: SitePlan, number: int) -> dict[str, Any]:
     """Overrides for a run that starts in round `number`: it continues the learning-rate schedule of a run that started
-    in round 1, and shuffles the data differently."""
+    in round 1. It shuffles the data differently from earlier runs, and from the other sites."""
     args = job.job.train
     done = (number - 1) * job.local_steps
     peak = args.learning_rate * plan.rate
+    seed = (args.seed + number - 1 + plan.seed_offset) % 2**32
     if number == 1:
-        return {"train.max_steps": job.rounds * plan.steps, "train.learning_rate": peak}
+        overrides = {"train.max_steps": job.rounds * plan.steps, "train.learning_rate": peak}
+        return overrides | {"train.seed": seed} if plan.seed_offset else overrides
     warmup_ratio = args.get_warmup_ratio(job.steps)
     rate = compute_learning_rate(
         args.lr_scheduler_type, done + 1, steps=job.steps, peak=peak, warmup_ratio=warmup_ratio
     )
     overrides = {"train.max_steps": (job.rounds - number + 1) * plan.steps, "train.learning_rate": rate}
     no_warmup = {"train.warmup_ratio": 0.0} if args.warmup_steps is None else {"train.warmup_steps": 0}
-    return overrides | no_warmup | {"train.seed": args.seed + number - 1}
+    return overrides | no_warmup | {"train.seed": seed}
 
 
 def _get_adapter_overrides(changes: Mapping[str, Any]) -> dict[str, Any]:

@@ -73,6 +73,7 @@ class SiteWorker:
     def train(self, job: TrainJob, request: TrainRequest) -> TrainResult:
         """Trains one round of `job` with the request's overrides. A repeated request gets the same result."""
         output, metrics_file = self.get_output_paths(job, request)
+        policy_seed = get_policy_seed(job, request)
         job = job.changed(dict(request.changes))
         place = f"{self._place}/from-{request.since:04d}"
         folder = open_run_storage(job, place).folder
@@ -81,7 +82,7 @@ class SiteWorker:
         if own_adapter is not None and not own_adapter.is_dir():
             return TrainResult()
         if not (output.is_dir() and metrics_file.is_file()):
-            self._train(job, request, place, own_adapter, output)
+            self._train(job, request, place, own_adapter, output, policy_seed)
             cached = self._cached
             assert cached is not None
             metrics = _read_round_metrics(folder, request) | self._durations
@@ -96,7 +97,9 @@ class SiteWorker:
         folder = open_run_storage(job, f"{self._place}/from-{request.since:04d}").folder / "left"
         return folder / f"{request.ends:08d}", folder / f"{request.ends:08d}.json"
 
-    def _train(self, job: TrainJob, request: TrainRequest, place: str, own_adapter: Path | None, output: Path) -> None:
+    def _train(
+        self, job: TrainJob, request: TrainRequest, place: str, own_adapter: Path | None, output: Path, policy_seed: int
+    ) -> None:
         started = time.monotonic()
         cpu = time.process_time()
         cached = self._prepare(job, place)
@@ -104,7 +107,7 @@ class SiteWorker:
             inputs = self._mode.make_round_inputs(request, own_adapter, context.scratch / "given")
             previous = own_adapter if request.begins == 0 else None
             inputs |= {"previous_output": previous, "max_memory_bytes": self._memory_bytes}
-            local_round = LocalRound(request.begins, request.ends, output, **inputs)
+            local_round = LocalRound(request.begins, request.ends, output, policy_seed=policy_seed, **inputs)
             result = run_program(job, context, plan=cached.plan, prepared=cached.prepared, federated_round=local_round)
         free_memory()  # a paused run has reference cycles
         if not output.is_dir():
@@ -146,6 +149,11 @@ class SiteWorker:
         digests = dict(details.score_digests[tuned.label])
         reply.digests = digests | {name.replace("eval.", "base.", 1): digest for name, digest in digests.items()}
         return reply
+
+
+def get_policy_seed(job: TrainJob, request: TrainRequest) -> int:
+    """The seed of a new adapter, which is the same at all sites. `job` is without the request's overrides."""
+    return (job.train.seed + request.since - 1) % 2**32
 
 
 def load_plain_tokenizer(job: TrainJob, model: ResolvedModel) -> PreTrainedTokenizerBase:

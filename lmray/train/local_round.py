@@ -30,6 +30,8 @@ class LocalRound:
     """Output folder of a round of another run, whose optimizer state is loaded."""
     max_memory_bytes: int | None = None
     """Memory limit, checked at every layer; exceeding it counts as an OOM."""
+    policy_seed: int | None = None
+    """The seed of a new adapter, in place of `train.seed`. Sites differ in that, and must start from one adapter."""
 
     def begin(self, trainer: Trainer) -> None:
         """Loads the round's inputs, unless the trainer has resumed from a checkpoint within the round."""

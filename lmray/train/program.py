@@ -494,9 +494,14 @@ def _make_trainer(
         if not plan.steps:  # a new LoRA changes no output, and needs next to no memory
             pruned_job = pruned_job.model_copy(update={"adapter": Lora(r=4)})
         policy = make_policy(pruned_job, plan, recovery.prepared, ctx)
+    elif (local_round := options.federated_round) is not None:
+        train = job.train
+        if local_round.policy_seed is not None:
+            train = train.model_copy(update={"seed": local_round.policy_seed})
+        shared_job = job.model_copy(update={"train": train})
+        policy = make_policy(shared_job, plan, prepared, ctx, base_deltas=local_round.base_deltas)
     else:
-        base_deltas = options.federated_round.base_deltas if options.federated_round else {}
-        policy = make_policy(job, plan, prepared, ctx, base_deltas=base_deltas)
+        policy = make_policy(job, plan, prepared, ctx)
 
     pad_token_id = get_pad_token_id(prepared.tokenizer)
     collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=options.micro_batch)

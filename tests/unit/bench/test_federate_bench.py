@@ -77,7 +77,7 @@ def test_no_row_serves_two_purposes(intents, tmp_path):
 
 
 @pytest.mark.parametrize("is_aligned", [False, True])
-def test_only_aligned_sites_see_the_same_labels_in_each_step(intents, tmp_path, monkeypatch, is_aligned):
+def test_only_aligned_sites_have_their_labels_in_one_order(intents, tmp_path, monkeypatch, is_aligned):
     monkeypatch.setattr(bench, "TRAIN_ROWS", 4)
     files = bench.write_data(tmp_path / "data", seed=0, own_share=1 / 4, is_aligned=is_aligned).files
     indices = ShuffleSampler(len(bench.LABELS), seed=0).get_indices(0, len(bench.LABELS))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import product
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from lmray.federate.plan import (
     RANK_UTILITY_SCALE,
     RoundTiming,
     SiteCapacity,
+    SitePlan,
     allocate_ranks,
     choose_auto_ranks,
     plan_sites,
@@ -55,6 +56,19 @@ def test_slower_sites_get_fewer_then_smaller_steps(job):
     assert [(one.steps, one.rows) for one in plans.values()] == [(2, 8), (1, 8), (1, 3)]
     assert [one.limit for one in plans.values()] == ["", "speed", "speed"]
     assert all(one.seconds <= 1.2 * plans["site0"].seconds for one in plans.values())
+
+
+def test_sites_shuffle_with_different_seeds_unless_their_stored_plans_had_one(job):
+    def list_seeds(plans, number):
+        requests = [make_train_request(job, SiteState(), plan, number, b"") for plan in plans]
+        return [job.job.changed(dict(request.changes)).train.seed for request in requests]
+
+    plans = list(plan_sites(job, means(job)).values())
+    assert len({*list_seeds(plans, 1), *list_seeds(plans, 2)}) == 2 * len(plans)
+    assert list_seeds(plans, 1)[0] == job.job.train.seed
+
+    stored = [SitePlan(**{key: value for key, value in asdict(plan).items() if key != "seed_offset"}) for plan in plans]
+    assert set(list_seeds(stored, 2)) == {job.job.train.seed + 1}
 
 
 def test_learning_rate_scales_with_number_of_sites(job):

@@ -55,6 +55,16 @@ def test_a_rate_gets_an_interval_from_the_numbers_that_sites_send(make, run):
     assert outcome.estimate_intervals(job, [{"rows": 2, "eval.exact_match": 7.0}]) == {}
 
 
+@pytest.mark.integration
+def test_sites_with_different_seeds_start_from_one_adapter(make, run):
+    result, requests = run(make(count=2, rounds=1, local_steps=1, aggregator="fedavg"))
+    assert len({request.changes.get("train.seed") for _, request in requests}) == 2
+
+    # B starts at zero, so the first step leaves A as it was drawn.
+    first, second = map(load_file, Path(result.run).glob("sites/*/from-*/left/*/adapter_model.safetensors"))
+    assert all(torch.equal(first[name], second[name]) for name in first if "lora_A" in name)
+
+
 def test_loss_falls_over_rounds(make, run):
     log = []
     result, requests = run(make(), log)
