@@ -407,27 +407,32 @@ def keep_rounded_merges(job: AnyJob, folder: Path) -> AnyJob:
     merged = [one for one in list_inputs(job) if one.category == "artifact" and one.field.endswith(fields)]
     if not merged:
         return job
-    patterns = (RunFolder.PLAN, f"trials/*/{RunFolder.PLAN}", f"sites/*/*/{RunFolder.PLAN}")
-    models = []
-    for pattern in patterns:
-        for path in folder.glob(pattern):
-            with suppress(ArtifactError, KeyError, TypeError):  # the run's own check names a corrupt plan
-                model = read_json(path, hint=RESTART_HINT)["model"]
-                models += [model, model["teacher"]] if model.get("teacher") else [model]
-    rounded = {model.get("source") for model in models if model.get("revision") != WIDENED}
-    if not rounded:
+    planned = [model for model in _read_planned_models(folder) if model.get("revision") != WIDENED]
+    if not planned:
         return job
 
     from lmray.models.loading.source import find_model
+    from lmray.models.saved import SavedBase
 
-    training = job.job if isinstance(job, SweepJob | FederateJob) else job
-    trust_remote_code = getattr(getattr(training, "model", None), "trust_remote_code", False)
+    spec = getattr(getattr(job, "job", job), "model", None)  # a sweep or a federation holds its training job
+    trust_remote_code = getattr(spec, "trust_remote_code", False)
     changes = {}
     for one in merged:
+        if one.revision is not None:
+            continue
         with suppress(LmrayError):  # the plan reports it, and a finished run needs its model no more
-            model = find_model(
-                one.source, one.revision, storage=job.storage, trust_remote_code=trust_remote_code, weights=False
-            )
-            if one.revision is None and model.revision == WIDENED and model.source in rounded:
+            model = find_model(one.source, storage=job.storage, trust_remote_code=trust_remote_code, weights=False)
+            if any(model.has_other_merge(SavedBase(old.get("source"), digest=old.get("digest"))) for old in planned):
                 changes[one.field.removesuffix("source") + "revision"] = ROUNDED
     return job.changed(changes) if changes else job
+
+
+def _read_planned_models(folder: Path) -> Iterator[Mapping[str, Any]]:
+    """The models and teachers in the plans of the run in `folder`, of its trials and of its sites."""
+    for pattern in (RunFolder.PLAN, f"trials/*/{RunFolder.PLAN}", f"sites/*/*/{RunFolder.PLAN}"):
+        for path in folder.glob(pattern):
+            with suppress(ArtifactError, KeyError, TypeError):  # the run's own check names a corrupt plan
+                model = dict(read_json(path, hint=RESTART_HINT)["model"])
+                yield model
+                if model.get("teacher"):
+                    yield model["teacher"]

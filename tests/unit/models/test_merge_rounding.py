@@ -14,6 +14,7 @@ from lmray.components.adapters.ia3 import Ia3
 from lmray.components.adapters.lora import Lora
 from lmray.config import Document
 from lmray.job import decode_job
+from lmray.job.inputs import keep_rounded_merges
 from lmray.models import merge_rounding, precision
 from lmray.models.exporting.export import export
 from lmray.models.loading import lazy_model, merge_to_disk, source
@@ -23,6 +24,7 @@ from lmray.scheduling.resources.hardware import get_local_machine
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_models
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import write_json
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
@@ -161,6 +163,16 @@ def test_artifact_as_a_model_keeps_the_update_on_hardware_with_bfloat16(base, tm
     monkeypatch.setattr(merge_to_disk, "write_merged", lambda *_, **__: pytest.fail("merged again"))
     assert source.find_model("artifact:calls").open().load().dtype == torch.float32
     assert source.find_model(str(base)).open().load().dtype == torch.bfloat16
+
+
+@pytest.mark.integration
+def test_batch_job_resumes_on_the_merge_of_its_plan(base, tmp_path):
+    register_adapter(base, tmp_path / "adapter", GENTLE)
+    job = decode_job(Document("job", {"kind": "generate", "name": "x", "model": "artifact:calls", "data": "a.jsonl"}))
+    for revision in (None, "rounded"):
+        model = source.find_model("artifact:calls", revision)
+        write_json(tmp_path / "plan.json", {"model": {"source": model.source, "digest": model.digest}})
+        assert keep_rounded_merges(job, tmp_path).model.revision == revision
 
 
 @pytest.mark.integration
