@@ -110,10 +110,11 @@ class TrialMerge:
     it was, and only one of its layers is float32 at a time.
 
     Raises:
-        MergeMismatchError: A merged layer has other outputs than the unmerged layer.
+        MergeMismatchError: A merged layer has other outputs than the unmerged layer, with `compares_outputs`.
     """
 
-    def __init__(self, attached: PeftModel):
+    def __init__(self, attached: PeftModel, *, compares_outputs: bool = True):
+        self._compares_outputs = compares_outputs
         self._weights: dict[str, _SampledWeight] = {}
         for name, module in attached.eval().get_base_model().named_modules():
             if isinstance(module, BaseTunerLayer) and not module.merged:
@@ -126,14 +127,12 @@ class TrialMerge:
         weights = dict(base.named_parameters())
         before = {key: sample_values(weight) for key, weight in weights.items()}
 
-        # A hook inside the layer, such as a pruning mask, would not apply alike to both forms.
-        has_hooks = any(module._forward_hooks or module._forward_pre_hooks for module in layer.modules())
-        if isinstance(base, nn.Linear) and not has_hooks:
+        if self._compares_outputs and isinstance(base, nn.Linear):
             inputs_TI = torch.randn(NUM_PROBE_TOKENS, base.in_features, generator=torch.Generator().manual_seed(0))
             inputs_TI = inputs_TI.to(base.weight.device)
             expected = layer(inputs_TI)
             layer.merge(safe_merge=True)
-            _check_close(base(inputs_TI), expected, f"the outputs of `{name}`")
+            _check_close(layer(inputs_TI), expected, f"the outputs of `{name}`")
         else:
             layer.merge(safe_merge=True)
 

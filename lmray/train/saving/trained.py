@@ -174,7 +174,8 @@ class TrainedModel:
             return finalizer.finalize(adapted, dtype)
 
         try:
-            trial = TrialMerge(adapted)
+            # Pruning masks are still on the layers, and may cover only the adapter's part of an output.
+            trial = TrialMerge(adapted, compares_outputs=not self.job.method.prunes)
             self._is_widened = converter.check_rounding(trial.measure_rounding(dtype))
             if self._is_widened:  # the plug-in may merge in the dtype that the model has
                 dtype = torch.float32

@@ -146,6 +146,15 @@ def test_own_merge_of_a_plugin_keeps_a_small_update_or_is_refused(bf16_model, pa
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["prune", "atp"])
+def test_masks_of_a_plugin_are_not_taken_for_a_wrong_merge(tiny_model, tiny_data, tmp_path, monkeypatch, name):
+    job = tiny_job(tiny_model, tiny_data, tmp_path / "store", method=MASKED | {"name": name}, train__max_steps=4)
+    inherited = type(job.method).make_callback
+    monkeypatch.setattr(type(job.method), "make_callback", lambda *args, **options: inherited(*args, **options))
+    assert run_here(job, tmp_path / "scratch").status == "succeeded"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("activity", ["writing weights", "merging layers", "pruning layers"])
 def test_stopped_conversion_leaves_no_model_and_resumes(tiny_model, tiny_data, tmp_path, monkeypatch, activity):
     if activity == "merging layers":
