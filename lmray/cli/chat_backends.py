@@ -62,9 +62,14 @@ def _choose_model(url: str, cards: Mapping[str, Mapping[str, Any]]) -> str:
     """
     if not cards:
         raise RemoteError(url, "serves no model")
-    chatting = [name for name, card in cards.items() if not card.get("task")] or list(cards)  # embedders have a task
-    tuned = [name for name in chatting if cards[name].get("parent") or cards[name].get("version")]
-    candidates = tuned or chatting
+
+    # An adapter is also listed as `BASE:NAME`, and an embedder or a reranker has a task.
+    aliases = {f"{card.get('parent')}:{name}" for name, card in cards.items()}
+    chatting = [name for name, card in cards.items() if name not in aliases and not card.get("task")] or list(cards)
+
+    # A full model may be a tuned one too, so only the base models of adapters are ruled out.
+    bases = {card.get("parent") for card in cards.values()}
+    candidates = [name for name in chatting if name not in bases] or chatting
     if len(candidates) == 1:
         return candidates[0]
 

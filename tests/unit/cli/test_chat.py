@@ -112,8 +112,8 @@ def test_single_prompt_to_endpoint(cli, url, backend):
 @pytest.mark.parametrize(
     ("cards", "chosen"),
     [
-        ({"base": {}, "router": {"parent": "base"}}, "router"),
-        ({"base": {}, "pruned": {"version": "1"}, "search": {"version": "2", "task": "embed"}}, "pruned"),
+        ({"base": {"version": "1"}, "router": {"parent": "base"}, "base:router": {"parent": "base"}}, "router"),
+        ({"pruned": {"version": "1"}, "search": {"version": "2", "task": "embed"}}, "pruned"),
         ({"base": {}}, "base"),
     ],
 )
