@@ -147,8 +147,8 @@ def _copy_model(model: ResolvedModel, parent: Path, scratch: Path, restore: Call
             else:
                 shutil.copyfile(folder / name, written / name)
         move_folder(written, target)
-    if is_large:
-        logger.warning("the weights in %s are links: copy it with `cp -rL` before you change or share it", target)
+    if is_large and (target / shards[0]).stat().st_nlink > 1:
+        logger.warning("the weights in %s are hard links: copy it with `cp -r` before you change them", target)
     return target
 
 
@@ -167,8 +167,8 @@ def _choose_folder(model: ResolvedModel, metadata: Path, parent: Path) -> Path:
 
 
 def _link(source: Path, target: Path) -> None:
-    """Prefers a hard link, which outlasts the cache."""
+    """A hard link outlasts the cache. A symbolic link would not, so another file system gets a copy."""
     try:
         os.link(source, target)
     except OSError:
-        target.symlink_to(source)
+        shutil.copyfile(source, target)

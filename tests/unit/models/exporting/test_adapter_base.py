@@ -100,7 +100,7 @@ def test_only_small_weights_are_copied_to_another_file_system(is_large, tiny_mod
     if is_large:
         monkeypatch.setattr(adapter_base, "MAX_COPIED_BYTES", 1)
     base = export_adapter(tmp_path / "out")
-    assert (base / "model.safetensors").is_symlink() == is_large
+    assert not (base / "model.safetensors").is_symlink()
     torch.testing.assert_close(compute_logits(base, tmp_path / "out"), expected)
 
 
