@@ -91,7 +91,7 @@ def test_without_a_copy_the_jobs_model_is_named(chat, copy_base, tiny_model, tmp
 
 
 @pytest.mark.parametrize("is_large", [False, True])
-def test_only_small_weights_are_copied_to_another_file_system(is_large, tiny_model, tmp_path, monkeypatch):
+def test_weights_of_any_size_are_copied_to_another_file_system(is_large, tiny_model, tmp_path, monkeypatch):
     def refuse_link(*_):
         raise OSError(errno.EXDEV, "another file system")
 
