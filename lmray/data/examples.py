@@ -455,7 +455,9 @@ class _DatasetReader:
         eval_indices = np.setdiff1d(held_out, np.union1d(dropped, generated))
         unused = dropped
         if self.mapper.parents:
-            relatives = find_relatives(self.mapper.parents, eval_indices, open_store().__getitem__)
+            relatives = find_relatives(
+                self.mapper.parents, eval_indices, open_store().__getitem__, len(self.mapper.writer)
+            )
             in_group = self._find_in_held_out_group(generated, eval_indices, groups) if self.split else relatives
             excluded = np.setdiff1d(np.concatenate([relatives, in_group, np.intersect1d(generated, held_out)]), dropped)
             for stats, end in zip(counts, ends, strict=True):
@@ -518,7 +520,8 @@ class _DatasetReader:
         if not self.mapper.parents:
             return indices[is_selected]
         omitted = np.setdiff1d(indices[~is_selected], [*self.mapper.parents])
-        return np.setdiff1d(indices[is_selected], find_relatives(self.mapper.parents, omitted, store.__getitem__))
+        relatives = find_relatives(self.mapper.parents, omitted, store.__getitem__, len(self.mapper.writer))
+        return np.setdiff1d(indices[is_selected], relatives)
 
 
 def _describe_marked_rows(train: StoredExamples, counts: Sequence[SourceStats]) -> list[str]:

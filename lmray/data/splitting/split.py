@@ -127,10 +127,19 @@ def select_real_validation(
 
 
 def find_relatives(
-    parents: Mapping[int, tuple[int, ...]], held_out: np.ndarray, load: Callable[[int], Example]
+    parents: Mapping[int, tuple[int, ...]], held_out: np.ndarray, load: Callable[[int], Example], num_examples: int
 ) -> np.ndarray:
     """The indices among the keys of `parents` that have a parent among the examples at the indices `held_out`."""
-    ids = {id for index in held_out.tolist() for id in list_prompt_ids(load(index))}
+    known = [list_prompt_ids(load(index)) for index in held_out.tolist()]
+    ids = {own[0] for own in known}
+
+    # The turns alone name no parent if several prompts share them, as when the input is in the system message.
+    named = {id for own in parents.values() for id in own}
+    prompts_by_turns = {own[-1]: set[int]() for own in known if own[0] not in named and own[-1] in named}
+    if prompts_by_turns:
+        for own in (list_prompt_ids(load(index)) for index in range(num_examples) if index not in parents):
+            prompts_by_turns.get(own[-1], set()).add(own[0])
+        ids.update(turns for turns, prompts in prompts_by_turns.items() if len(prompts) == 1)
     return np.array([index for index, own in parents.items() if not ids.isdisjoint(own)], dtype=np.int64)
 
 

@@ -69,6 +69,18 @@ def test_child_of_a_validation_row_is_dropped_after_the_system_message_has_chang
     assert completions(read_examples(DataSpec(train=train, eval={"sources": [held_out]})).train) == ["a0"]
 
 
+def test_rows_whose_input_is_their_system_message_are_not_each_others_parents(tmp_path):
+    def make_turns(document):
+        turns = [("system", document), ("user", "Summarize."), ("assistant", document.upper())]
+        return [{"role": role, "content": content} for role, content in turns]
+
+    provenance = make_provenance(list_parents(Example(tuple(make_turns("a")), "real:1")))
+    rows = [{"messages": make_turns("a")}, {"messages": make_turns("like a"), "provenance": provenance}]
+    held_out = source(tmp_path / "eval.jsonl", [{"messages": make_turns("b")}])
+    splits = read_examples(DataSpec(train=[source(tmp_path / "rows.jsonl", rows)], eval={"sources": [held_out]}))
+    assert completions(splits.train) == ["A", "LIKE A"]
+
+
 def test_validation_sources_lose_their_generated_rows_and_exclude_their_children(tmp_path, generated):
     held_out, new = source(tmp_path / "eval.jsonl", [REAL[0], generated[5]]), source(tmp_path / "new.jsonl", generated)
     splits = read_examples(DataSpec(train=[new], eval={"sources": [held_out]}))
