@@ -10,9 +10,12 @@ def find_loopback_host(url: str) -> str | None:
     """The host of `url`, if that is this machine."""
     try:
         host = urlsplit(url).hostname or ""
-        return host if host == "localhost" or ip_address(host).is_loopback else None
+        if host == "localhost":
+            return host
+        address = ip_address(host)
     except ValueError:  # a name, or an invalid URL, which its client refuses
         return None
+    return host if address.is_loopback or address.is_unspecified else None
 
 
 def make_direct_mounts(url: str) -> dict[str, None]:

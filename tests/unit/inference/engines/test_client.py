@@ -187,6 +187,8 @@ def test_proxies_are_chosen_as_httpx_does(monkeypatch):
                 is_direct = client._transport_for_url(httpx.URL(url)) is client._transport
                 assert find_proxy(url) == (None if is_direct else "http://proxy.invalid:1"), (entry, url)
 
+    assert [find_proxy(f"http://{host}:81") for host in ("127.0.0.2", "[::1]", "0.0.0.0", "localhost")] == [None] * 4
+
     monkeypatch.setenv("HTTP_PROXY", "socks5://user:word@proxy.invalid")
     with pytest.raises(ConfigError, match="socks5") as caught:
         find_proxy("http://b.invalid")
