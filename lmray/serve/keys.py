@@ -197,7 +197,7 @@ def select_listed(keys: tuple[ApiKey, ...], content: bytes) -> tuple[ApiKey, ...
     """Those of `keys` that the `content` of an invalid file still has outside its comments, as a hash or in clear."""
     lines = [line.strip() for line in content.decode(errors="replace").splitlines()]
     lines = [line for line in lines if not line.startswith("#")]
-    listed = {*map(hash_key, lines), *re.findall("[0-9a-f]{64}", "\n".join(lines))}
+    listed = {*map(hash_key, lines), *re.findall("[0-9a-f]{64}", re.sub(r"\s#.*", "", "\n".join(lines)))}
     return tuple(key for key in keys if key.sha256 in listed)
 
 

@@ -103,7 +103,7 @@ def test_an_emptied_file_admits_nobody(start, tmp_path, name, empty):
 @pytest.mark.parametrize(
     ("broken", "cause"),
     [
-        ("keys: [{name: second, sha256: SECOND}\n# sha256: THIRD", "is invalid"),
+        ("keys: [{name: second, sha256: SECOND}  # not THIRD\n# sha256: THIRD", "is invalid"),
         ("keys: [{name: second, sha256: SECOND}, {name: b, sha256: pasted-secret}]", "is invalid"),
     ],
 )
