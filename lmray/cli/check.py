@@ -14,7 +14,6 @@ import typer
 from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table, format_yaml
 from lmray.cli.retraining import make_checked_command, suggest_choices
 from lmray.cli.run import ConfigArgument
-from lmray.common.redaction import shorten_urls
 from lmray.component_types import COMPONENT_TYPES, PLUGIN_TYPES
 
 if TYPE_CHECKING:
@@ -100,7 +99,7 @@ def show(
         return
     with clean_stdout(True):  # a plug-in may print when it is imported
         job = load(what, *(overrides or ()))
-    tree = shorten_urls(dump(job))
+    tree = dump(job)  # with its whole URLs, since the output is a job that can run
     emit(tree, _format_graph(job) + format_yaml(tree), as_json=as_json)
 
 

@@ -85,11 +85,11 @@ def shorten_url(source: str) -> str:
     if parts is None:
         return source
 
-    folder, _, name = parts["path"].rpartition("/")
+    folder, _, name = re.sub("%2[Ff]", "/", parts["path"]).rpartition("/")  # Firebase escapes a file's folders
     if not _DATA_FILE.fullmatch(name):  # it may be the id of a shared file
         folder = parts["path"].strip("/")
         name = ""
-    is_web = parts["scheme"].lower() in ("http", "https")
+    is_web = parts["scheme"].lower() in ("http", "https", "ftp")
     if cleaned == source and not (is_web and (folder or parts["login"] or parts["rest"])):
         return source
 

@@ -14,6 +14,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Literal
 
+from lmray.common.redaction import shorten_url
 from lmray.data.base import DataRow, Mapping
 from lmray.data.cells.row_filter import read_value
 from lmray.data.columns.kinds import Column
@@ -121,7 +122,9 @@ class _DataChooser:
     def reword(self, hint: str, where: str) -> str:
         """`hint`, which is about the source or the row `where`, with overrides of this job in place of options."""
         # An override counts the user's sources, among which a pattern or a folder stands for its files.
-        named = [index for index, one in enumerate(self.written) if where == one or where.startswith(f"{one}:")]
+        where = shorten_url(where)
+        names = map(shorten_url, self.written)
+        named = [index for index, name in enumerate(names) if where == name or where.startswith(f"{name}:")]
         patterns = [index for index, one in enumerate(self.written) if not Path(one).is_file()]
         matching = [index for index in patterns if fnmatchcase(where, f"{self.written[index]}*")]
         index = next(iter(named or matching or patterns), 0)
@@ -294,7 +297,9 @@ class _DataChooser:
             source.source, takes_images=takes_images, decides=self.use.decides, filter=source.filter, **options
         )
         if guessed.assumption:
-            self.lines.append(f"assumed    {source.source}: {guessed.assumption}; a `mapping` names other columns")
+            self.lines.append(
+                f"assumed    {shorten_url(source.source)}: {guessed.assumption}; a `mapping` names other columns"
+            )
         return guessed
 
     def _describe_mappings(self, given: Sequence[DataSource], train: Sequence[GuessedSource]) -> None:

@@ -218,7 +218,7 @@ def _group_by_source(job: TrainJob | EvaluateJob, examples: Sequence[Example]) -
     """A row's file does not tell its source: several entries may name one file, and a pattern may match another's."""
     assert isinstance(examples, StoredExamples)
     assert job.data is not None and job.data.eval is not None
-    names = [redact_urls(name) for name in list_validation_sources(job)]
+    names = list_validation_sources(job)
     first = len(job.data.train) if job.data.eval.sources else 0
     sources = examples.store.decoder.find_sources(examples.indices) - first
     return _make_grouping(SOURCE, [names[source] for source in sources.tolist()])

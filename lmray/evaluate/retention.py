@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from lmray.common.redaction import shorten_url
 from lmray.components.tasks.base import Task
 from lmray.components.tasks.retention import Retention
 from lmray.data.base import Example
@@ -62,7 +63,7 @@ def check_retention(
         if trained:
             found = f"{len(trained)} of its {len(rows)} rows are trained on or replayed, such as {trained[0]}"
             hint = "their loss would hide forgetting; name other text, or remove `source` for the built-in text"
-            raise DataError(f"task `retention`: {task.source}", found, hint=hint)
+            raise DataError(f"task `retention`: {shorten_url(task.source or '')}", found, hint=hint)
 
 
 def _select_examples(task: Retention) -> list[Example]:

@@ -6,6 +6,7 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
+from lmray.common.redaction import shorten_url
 from lmray.errors import DataError
 from lmray.generate.batch_lines import RawLine, RequestLine, find_model_name, parse_line, read_lines
 from lmray.job.generate import BatchRequests
@@ -32,10 +33,12 @@ class RequestFile:
         self._lines = [replace(line, body=None) for line in lines]
         self.digest = sha256_file(self._path)
         self.adapters = dict[str, str]()
-        self.source_rows = {spec.source: len(self)}
+        self.source_rows = {shorten_url(spec.source): len(self)}
         self.has_chats = spec.endpoint in ("/v1/chat/completions", "/v1/responses")
         num_bad = sum(line.error is not None for line in self._lines)
-        self.formats = (f"{spec.source}: {len(self)} requests to {spec.endpoint}, {num_bad} of them malformed",)
+        self.formats = (
+            f"{shorten_url(spec.source)}: {len(self)} requests to {spec.endpoint}, {num_bad} of them malformed",
+        )
 
     def __len__(self) -> int:
         return len(self._lines)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from lmray.common.redaction import shorten_url
 from lmray.components.tasks._labels import LabelTask
 from lmray.components.tasks.base import Task
 from lmray.data.fields import list_parents
@@ -30,12 +31,13 @@ def list_validation_sources(job: TrainJob | EvaluateJob) -> list[str]:
 
     names = []
     for number, source in enumerate(sources, start=1):
+        name = shorten_url(source.source)
         if counts[source.source] == 1:
-            names.append(source.source)
+            names.append(name)
         elif source.sheet is None:  # the entries may differ in a filter or a mapping
-            names.append(f"{source.source} (entry {number})")
+            names.append(f"{name} (entry {number})")
         else:
-            names.append(f"{source.source} (entry {number}, sheet {source.sheet})")
+            names.append(f"{name} (entry {number}, sheet {source.sheet})")
     return names
 
 

@@ -299,7 +299,7 @@ def _describe_whole_floats(source: GuessedSource) -> Iterator[str]:
             if example is not None and example.completion.endswith(".0"):
                 found = f"`{name}` has whole numbers as floats, so the model learns `{example.completion}`"
                 hint = "pandas does that to a column with a gap, and `frame.convert_dtypes()` restores them"
-                yield f"warning    {source.source.source}: {found}; {hint}"
+                yield f"warning    {shorten_url(source.source.source)}: {found}; {hint}"
 
 
 def _describe_example(example: Example) -> Iterator[str]:

@@ -205,7 +205,7 @@ def test_what_shows_a_job_has_the_host_the_file_name_and_a_digest(training, cli,
     path = tmp_path / "own.yaml"
     path.write_text(format_job(job))
     shown = [repr(job), repr(job.data), str(job.data.train[0])]
-    for words in (["check"], ["check", "--json"], ["show"]):
+    for words in (["check"], ["check", "--json"]):
         output = cli(*words, str(path))
         assert output.code == 0, output.err
         shown.append(output.out + output.err)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
+from lmray.common.redaction import shorten_url
 from lmray.config.writer import to_inline_yaml
 from lmray.data.cells.spellings import find_alike, fold_label, quote_labels
 from lmray.data.cells.text import find_turns
@@ -75,7 +76,7 @@ def _refuse_many_labels(source: GuessedSource, column: str, count: int) -> DataE
         "to decide, merge rare labels or leave them out"
     )
     found = f"column `{column}` has {count} labels"
-    return DataError(source.source.source, found, allowed=f"up to {MAX_CHOICES} for a decision", hint=hint)
+    return DataError(shorten_url(source.source.source), found, allowed=f"up to {MAX_CHOICES} for a decision", hint=hint)
 
 
 def check_choices(source: GuessedSource) -> None:

@@ -12,6 +12,7 @@ from fnmatch import fnmatchcase
 from itertools import islice
 from pathlib import Path
 
+from lmray.common.redaction import shorten_url
 from lmray.config.paths import is_partition
 from lmray.config.writer import to_inline_yaml
 from lmray.data.base import DataRow, Mapping
@@ -152,7 +153,8 @@ def _list_local_files(source: DataSource) -> Sequence[Path]:
 def describe_part(source: DataSource) -> str:
     """The source, with the values that its filter keeps."""
     conditions = source.model_dump(mode="json").get("filter")
-    return f"{source.source}, rows with {to_inline_yaml(conditions)}" if conditions else source.source
+    name = shorten_url(source.source)
+    return f"{name}, rows with {to_inline_yaml(conditions)}" if conditions else name
 
 
 def _read_like(source: DataSource, location: str) -> DataSource:
@@ -264,7 +266,7 @@ def _divide_rows(source: DataSource, own: OwnSplit, *, must_train: bool) -> None
     values: dict[str | None, list[str]] = {}
     for text in sorted(counts[column]):
         values.setdefault(read_split(column, text) if text else "train", []).append(text)
-    where = f"{source.source}: column `{column.name}`"
+    where = f"{shorten_url(source.source)}: column `{column.name}`"
     if "train" not in values and (must_train or has_split_files(source)):
         own.train.append(source)
         own.notes.append(f"warning    {where} marks every row as {quote_labels(counts[column])}, but they are trained")
@@ -447,7 +449,7 @@ def check_ratings(
     else:
         hint = f"to keep only the good rows, check and add {_format_overrides(keys, {column.name: condition})}"
 
-    where = guessed.source.source
+    where = shorten_url(guessed.source.source)
     if is_settled:
         return [f"warning    {where}: {names} may rate the answers, but every row is trained; {hint}"]
     hint += f"; to keep every row, name the columns with `{format_option(guessed.mapping)}`"

@@ -14,6 +14,8 @@ from lmray.data.readers.encodings import COMPRESSION_SUFFIXES
 from lmray.data.readers.files import SUFFIXES
 from lmray.errors import ConfigError, RemoteError
 from lmray.inference.protocol.failures import to_http_error
+from lmray.job import TrainJob
+from lmray.job.groups import list_validation_sources
 from lmray.store.audit.log import AuditLog, record
 from lmray.store.storage.store import open_store
 
@@ -119,3 +121,14 @@ def test_audit_entries_have_no_credentials():
     record(open_store(), "artifact.register", URL, sources=[URL])
     [entry] = AuditLog(open_store()).read()
     assert (entry.target, entry.details) == (SHOWN, {"sources": [SHOWN]})
+
+
+@pytest.mark.parametrize("url", ["ftp://host/hunter2/rows.csv", "https://host/o/hunter2%2Frows.csv"])
+def test_short_form_has_no_folder_of_a_source(url):
+    assert "hunter2" not in shorten_url(url) and shorten_url(url).endswith("/rows.csv")
+
+
+def test_name_of_a_validation_source_with_a_space_has_no_secret():
+    data = {"train": "rows.csv", "eval": {"sources": ["https://host/hunter2/my rows.csv?share=hunter2"]}}
+    [name] = list_validation_sources(TrainJob.model_validate({"name": "a", "model": "m", "data": data}))
+    assert "hunter2" not in name and name.endswith("/my rows.csv")
