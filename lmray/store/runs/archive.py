@@ -12,8 +12,7 @@ from lmray.errors import RunConflictError
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.mirror import OWNER, PROGRESS
 from lmray.store.runs.storage import FolderRunStorage, RunStorage
-from lmray.store.runs.written import RunFiles
-from lmray.store.storage.file_store import FileStore
+from lmray.store.runs.written import open_local_files
 from lmray.store.storage.files import STOP_FILE, make_temporary_path, move_folder, remove_tree
 
 RESTART_HINT = "`--restart` archives the earlier run and starts from scratch; or give the job another `name`"
@@ -55,7 +54,7 @@ def archive_files(storage: RunStorage) -> Path:
     The folder is not renamed, because the caller holds locks and open files there.
     """
     run = storage.folder
-    files = RunFiles(FileStore(run.parent), run.name, is_mirror=True)
+    files = open_local_files(run)
     paths = [path for path in files.list_own() + files.list_edited() if not path.startswith(".") and path != STOP_FILE]
 
     archive = find_free_archive(storage)
@@ -78,8 +77,9 @@ def archive_files(storage: RunStorage) -> Path:
 
 def find_free_archive(storage: RunStorage) -> RunStorage:
     """Returns the storage of `NAME.1`, or of the first number that no archive of the run has."""
-    name = storage.folder.name
-    return next(candidate for number in count(1) if not (candidate := storage.sibling(f"{name}.{number}")).exists())
+    candidates = (storage.sibling(f"{storage.folder.name}.{number}") for number in count(1))
+    # The user's files may have stayed in the mirror of an archive that has left its bucket.
+    return next(one for one in candidates if not one.exists() and not open_local_files(one.folder).kept)
 
 
 def _archive(storage: RunStorage) -> RunStorage:

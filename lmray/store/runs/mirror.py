@@ -26,7 +26,7 @@ from lmray.store.runs.event_segments import (
     name_segment,
     select_segments,
 )
-from lmray.store.runs.layout import is_for_editing
+from lmray.store.runs.layout import is_for_editing, list_foreign_files
 from lmray.store.storage.files import MANIFEST, keep_if_edited, make_temporary_path, raise_unless_missing, write_atomic
 
 # Both are hidden, like all machine-local files.
@@ -120,10 +120,10 @@ class RunMirror:
                     self._discard(name, index)
 
             local_names = set(index.files)
-            if reset:  # a result names this folder, so a user may have saved a sheet here
-                local_names.update(
-                    name for name in self._local_files() if not is_for_editing(name.split(".edited-")[0])
-                )
+            if reset:  # a result names this folder, so a user may have saved files here
+                local = self._local_files().keys()
+                own = local - set(list_foreign_files(local))
+                local_names.update(name for name in own if not is_for_editing(name))
             for name in [file for file in local_names if file.startswith(subfolder) and file not in remote]:
                 self._discard(name, index)
             index.attempt = attempt or index.attempt

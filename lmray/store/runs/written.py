@@ -25,6 +25,7 @@ from lmray.common.logs import get_logger
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs import layout
 from lmray.store.runs.changes import join_some
+from lmray.store.runs.mirror import INDEX as MIRROR_INDEX
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import MANIFEST, TEMPORARY_NAME, WRITER_LOCK, sha256_file, to_json
 from lmray.store.storage.store import MAX_CONCURRENT_READS, Store
@@ -176,6 +177,12 @@ class RunFiles:
             return None
 
 
+def open_local_files(folder: Path, below: str = "") -> RunFiles:
+    """The files of the run that this machine writes in `folder`, which may be a link or a bucket's mirror."""
+    folder = folder.resolve()
+    return RunFiles(FileStore(folder.parent), folder.name, below, is_mirror=(folder / MIRROR_INDEX).exists())
+
+
 def list_copies(store: Store, prefix: str, below: str = "") -> list[RunFiles]:
     """The files of a run in `store`, and for a bucket also those in this machine's mirror."""
     copies = [RunFiles(store, prefix, below)]
@@ -219,7 +226,7 @@ def warn_of_kept(where: str, paths: Collection[str]) -> None:
 def clear_subfolder(path: Path) -> None:
     """Moves the user's files out of the folder `path` of a run, which lmray is about to replace as a whole."""
     run = path.parent
-    files = RunFiles(FileStore(run.parent), run.name, path.name, is_mirror=True)
+    files = open_local_files(run, path.name)
     if not files.kept:
         return
 
@@ -241,7 +248,7 @@ def keep_edited_files(folder: Path, names: Collection[str] | None = None) -> Non
     if not RunFolder(folder).is_finished:
         return
 
-    files = RunFiles(FileStore(folder.parent), folder.name, is_mirror=True)
+    files = open_local_files(folder)
     for path in files.list_edited():
         if layout.find_inner_run(path) or layout.find_checkpoint(path):
             continue
