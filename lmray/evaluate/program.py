@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import redact_urls
+from lmray.common.redaction import redact_urls, shorten_urls
 from lmray.components.tasks._judge.plan import find_judges, plan_judge
 from lmray.config import dump, dump_for_run_key
 from lmray.context import Result, RunContext
@@ -53,6 +53,7 @@ from lmray.evaluate.prepare import (
 )
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
+from lmray.evaluate.review import KEY as REVIEW_KEY
 from lmray.evaluate.score_digests import hash_scores
 from lmray.evaluate.servers import list_server_targets
 from lmray.evaluate.thumbnails import save_thumbnails
@@ -85,7 +86,7 @@ from lmray.store.runs.layout import has_its_table
 from lmray.store.runs.listing import RUNS_FOLDER
 from lmray.store.runs.owner import check_not_colleagues_training, take_over_evaluation
 from lmray.store.runs.storage import FolderRunStorage, RunStorage, open_run_storage
-from lmray.store.runs.written import reopen_run
+from lmray.store.runs.written import open_local_files, reopen_run
 from lmray.store.storage.files import folder_digests, read_json, sha256_json
 
 Adapters = Sequence[ResolvedAdapter | None]
@@ -193,7 +194,8 @@ def _set_aside_earlier(job: EvaluateJob, storage: RunStorage) -> None:
     check_not_colleagues_training(job, folder)
     if RunFolder(folder).is_finished:
         clear_result_cache(folder)  # without a result, the cache belongs to an interrupted run and is reused
-        if folder.parent.name == RUNS_FOLDER:  # nobody has asked for the evaluations inside a sweep or a federation
+        # Nobody has asked for the evaluations inside a sweep or a federation.
+        if folder.parent.name == RUNS_FOLDER and not _repeats_check(job, folder):
             archive = archive_files(storage)
             logger.warning(f"the earlier evaluation in run `{folder.name}` is archived as run `{archive.name}`")
         reopen_run(folder)
@@ -207,6 +209,18 @@ def _set_aside_earlier(job: EvaluateJob, storage: RunStorage) -> None:
         # A sheet without its table is the user's.
         if has_its_table(name, os.listdir(folder)):
             (folder / name).unlink(missing_ok=True)
+
+
+def _repeats_check(job: EvaluateJob, folder: Path) -> bool:
+    """Whether `folder` has an untouched regression check of the same data. Its scores are in the history of its
+    versions, and an archive for each day would keep every one of them from being removed."""
+    if not job.tolerances or (folder / REVIEW_KEY).exists() or open_local_files(folder).list_edited():
+        return False
+    with suppress(ArtifactError):
+        if earlier := read_stored_job(folder):
+            asked = shorten_urls(dump(job))
+            return all(shorten_urls(earlier.values.get(name)) == asked[name] for name in ("data", "tolerances"))
+    return False
 
 
 def _collect_metrics(prepared: PreparedEvaluation, label: str, result: TargetResult) -> dict[str, float]:

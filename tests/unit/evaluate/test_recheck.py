@@ -67,6 +67,7 @@ def test_unchanged_metrics_succeed_and_a_regression_fails(job, register, tmp_pat
 
     first, second = run(), run()
     assert (first.status, second.status, second.details["worse"]) == ("succeeded", "succeeded", [])
+    assert not run_folder(job()).with_name("again.1").exists(), "a daily check must not pile up runs"
     measure = program._evaluate_targets
 
     def worse(*args):
