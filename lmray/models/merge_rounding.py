@@ -12,6 +12,7 @@ Imports of torch are local: the result is also read beside a cached merge. Shape
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -85,8 +86,19 @@ def needs_float32(folder: Path) -> bool:
 
 
 def keep_merged_update(dtype: str, folder: Path) -> str:
-    """`dtype`, with float32 in place of `auto` if the model in `folder` needs it."""
-    return "float32" if dtype == "auto" and needs_float32(folder) else dtype
+    """`dtype`, with float32 in place of `auto` if the model in `folder` needs it. Another type gets a warning."""
+    if dtype == "float32" or not needs_float32(folder):
+        return dtype
+    if dtype == "auto":
+        return "float32"
+    _warn_of_rounding(dtype, folder)
+    return dtype
+
+
+@cache
+def _warn_of_rounding(dtype: str, folder: Path) -> None:
+    """Warns once for each `folder`."""
+    logger.warning(f"the dtype is {dtype}, and {FLOAT32_REASON}; hint: `model.dtype=auto`")
 
 
 class RoundingMeter:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from lmray.models.exporting.export import export
 from lmray.models.loading import lazy_model, merge_to_disk, source
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged
+from lmray.models.merge_rounding import FLOAT32_KEY, keep_merged_update
 from lmray.scheduling.resources.hardware import get_local_machine
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_models
@@ -205,3 +207,10 @@ def test_further_training_gets_float32_and_a_stored_run_keeps_its_merge(base, ti
     endpoint = {"kind": "serve", "name": "both", "model": "artifact:old"}
     (plan,) = prepare_models(decode_job(Document("job", endpoint)), is_running=True).values()
     assert check_out(plan) == rounded.folder
+
+
+def test_a_named_16_bit_type_stays_with_a_warning(tmp_path, caplog):
+    (tmp_path / "config.json").write_text(json.dumps({FLOAT32_KEY: True, "dtype": "float32"}))
+    assert (keep_merged_update("auto", tmp_path), caplog.messages) == ("float32", [])
+    assert keep_merged_update("bfloat16", tmp_path) == "bfloat16"
+    assert "model.dtype=auto" in caplog.text
