@@ -125,7 +125,7 @@ def test_interrupted_reset_is_repeated(machine, bucket_server):
     one, other = machine("one"), machine("other")
     write(one, a="1", b="1")
     one.push()
-    write(other, stale="")
+    write(other, **{"trained.json": ""})
     bucket_server.inject_faults(503)
     with pytest.raises(StoreUnavailableError):
         other.pull(attempt="2")
