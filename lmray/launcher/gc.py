@@ -13,6 +13,7 @@ from lmray.launcher import job_files, records
 from lmray.launcher.records import get_record_key, get_record_name, read_records
 from lmray.launcher.resumption import SUBMITTED_ID, ResumeKey, find_successor, get_work
 from lmray.launcher.state import JobRecord
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import RUNS_FOLDER
 from lmray.store.storage.files import TEMPORARY_NAME
 from lmray.store.storage.store import Store, read_all
@@ -22,6 +23,8 @@ KEYS_PER_REMOVAL = 500
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _INPUT_KEY = re.compile(rf"{job_files.INPUTS_FOLDER}/[0-9a-f]{{2}}/[0-9a-f]{{64}}")
 _JOB_FOLDER = re.compile(rf"{job_files.FOLDER}/\d{{8}}T\d{{12}}-[^/]*")
+_JOB_NAMES = (job_files.JOB_FILE, RunFolder.JOB, "best.yaml")
+"""The files that hold a stored job."""
 _JOB_FILES = (job_files.JOB_FILE, job_files.MANIFEST_FILE, job_files.LOG_FILE)
 
 
@@ -136,7 +139,7 @@ def plan_job_removal(
 
     inputs = [key for key in sizes if _INPUT_KEY.fullmatch(key)]
     remaining = [key for key in sizes if key not in files]
-    unreferenced = [*_drop_referenced(store, inputs, remaining), *list_unused_urls(store, remaining)]
+    unreferenced = [*_drop_referenced(store, inputs, remaining), *list_unused_urls(store, remaining, _JOB_NAMES)]
     return JobGarbage(
         records=chosen,
         files=files,
@@ -185,7 +188,7 @@ def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = 
     uploads = [key for key in garbage.inputs if _INPUT_KEY.fullmatch(key)]
     inputs = _drop_referenced(store, uploads, store.list(job_files.FOLDER))
     if urls := garbage.inputs.keys() - set(uploads):
-        inputs += list_unused_urls(store, [*urls, *store.list(job_files.FOLDER), *store.list(RUNS_FOLDER)])
+        inputs += list_unused_urls(store, [*urls, *store.list(job_files.FOLDER), *store.list(RUNS_FOLDER)], _JOB_NAMES)
     _remove_keys(store, inputs)
     return JobGarbage(removed, files, {key: garbage.inputs[key] for key in inputs}, garbage.kept)
 

@@ -6,7 +6,7 @@ A stored job has only the short forms of `lmray.common.redaction`, and gets its 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -17,7 +17,6 @@ from lmray.store.storage.store import Store, open_store, read_all
 
 T = TypeVar("T")
 FOLDER = "urls"
-JOB_FILES = ("job.yaml", "best.yaml")
 _FILE_NAME = re.compile(r"[0-9a-f]{16}")
 
 
@@ -62,14 +61,14 @@ def _read_candidates(key: str, storage: str | None, near: Path | None) -> Iterat
         yield open_store(storage, retry=None).get(key) or b""
 
 
-def list_unused_urls(store: Store, keys: Iterable[str]) -> list[str]:
+def list_unused_urls(store: Store, keys: Iterable[str], job_names: Collection[str]) -> list[str]:
     """The files of URLs among `keys`, which are those that remain in `store`, that no stored job among them names."""
     keys = list(keys)
     unused = {key for key in keys if key.startswith(f"{FOLDER}/") and _FILE_NAME.fullmatch(key.partition("/")[2])}
     if not unused:
         return []
 
-    jobs = [key for key in keys if key.rpartition("/")[2] in JOB_FILES]
+    jobs = [key for key in keys if key.rpartition("/")[2] in job_names]
     for content in read_all(store, jobs).values():
         unused -= {_get_key(match[0]) for match in SHORT_URL.finditer(content.decode(errors="replace"))}
     return sorted(unused)
