@@ -157,7 +157,10 @@ def test_finished_run_is_already_done_until_a_file_is_corrupt(job, run):
     assert load_finished_result(job(), plan) is None
     asked = []
     run(job(), lambda job, plan, shards: generate_in_process(job, plan, asked.append([*shards]) or shards))
-    assert asked == [[1]] and parts(job()) == before
+    after = parts(job())
+    [copy] = after.keys() - before.keys()  # the change may have been the user's
+    assert after.pop(copy) == b"spoilt"
+    assert asked == [[1]] and after == before
 
 
 def test_row_completion_is_independent_of_sharding(job, run):
