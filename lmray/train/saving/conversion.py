@@ -22,7 +22,7 @@ from lmray.job import TrainJob
 from lmray.models.loading.lazy_model import load_lazy_model
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.weight_files import ModelWriter
-from lmray.models.merge_rounding import MergeRounding
+from lmray.models.merge_rounding import MergeRounding, RoundingMeter, needs_float32, require_float32, sample_values
 from lmray.models.precision import get_stored_dtype
 from lmray.store.metrics.progress_state import ProgressCallback
 from lmray.store.storage.files import make_temporary_path
@@ -57,21 +57,21 @@ class Converter:
             self._write_merged(adapter, target, is_widened=True)
 
     def check_rounding(self, rounding: MergeRounding) -> bool:
-        """Returns whether the merge is to be saved in float32. A model keeps the 16 bits that its job names, and a
-        pruned model gets no wider than its base, since it would be no smaller. A loss is then warned of."""
+        """Returns whether the model is to be saved in float32. It keeps the 16 bits that its job names, and the loss is
+        then warned of."""
         if not rounding.is_lossy:
             return False
 
         where = f"run `{self.job.name}`"
-        hint = "train for more steps, or with a higher `train.learning_rate`"
-        if self.job.method.prunes:
+        remedy = "train for more steps, or with a higher `train.learning_rate`"
+        if _names_16_bits(self.job):
+            hint = f"{remedy}; a run with `model.dtype=float32` keeps all of it"
             self.warnings += rounding.warn_if_lossy(where, hint=hint)
             return False
-        if self.job.model.dtype not in ("auto", "float32"):
-            hint += "; a run with `model.dtype=float32` keeps all of it"
-            self.warnings += rounding.warn_if_lossy(where, hint=hint)
-            return False
-        logger.info("%s: the model is saved in float32, since %s; load it in float32 too", where, rounding)
+
+        found = f"the model is saved in float32, at twice the size, since {rounding}; load it in float32 too"
+        hint = f"for 16 bits, {remedy}; `model.dtype=bfloat16` accepts the loss"
+        logger.info("note: %s: %s; hint: %s", where, found, hint)
         return True
 
     def _write_merged(self, adapter: Path, target: Path, *, is_widened: bool = False) -> MergeRounding:
@@ -111,14 +111,19 @@ class Converter:
         spec = self.job.model
         source = self.prepared.model.folder
         rope_scaling = spec.rope_scaling
+        compute_dtype = self.plan.dtype
+        save_dtype = self.dtype
         with open_temporary_folder(target.with_name("merged")) as merged:
             if adapter is not None:
                 self.merge(adapter, merged)
                 source = merged
                 rope_scaling = None  # it is in the config now
+                if needs_float32(merged):  # the pruned model's config inherits the mark
+                    compute_dtype = "float32"
+                    save_dtype = torch.float32
 
             dense = load_lazy_model(
-                source, self.plan.dtype, rope_scaling=rope_scaling, trust_remote_code=self.job.model.trust_remote_code
+                source, compute_dtype, rope_scaling=rope_scaling, trust_remote_code=self.job.model.trust_remote_code
             )
             pruned = write_pruned_model(
                 dense,
@@ -126,7 +131,7 @@ class Converter:
                 masks.units,
                 masks.budget,
                 target,
-                dtype=self.dtype,
+                dtype=save_dtype,
                 sequences=sequences,
                 device=device,
                 progress=self.progress,
@@ -135,20 +140,40 @@ class Converter:
         masks.write_metadata(target, pruned, dump_facts(self.plan.model))
 
     def round(self, model: Path, target: Path) -> None:
-        """Writes the full `model` in the dtype of the result."""
-        lazy = load_lazy_model(model, self.plan.dtype, trust_remote_code=self.job.model.trust_remote_code)
+        """Writes the full `model` in the dtype of the result, or in float32 if that would lose what was trained."""
+        trust_remote_code = self.job.model.trust_remote_code
+        lazy = load_lazy_model(model, self.plan.dtype, trust_remote_code=trust_remote_code)
+        base = load_lazy_model(self.prepared.model.folder, self.plan.dtype, trust_remote_code=trust_remote_code)
+        dtype = self.dtype
+
+        meter = RoundingMeter(dtype)
+        with lazy.report_reads("comparing weights", self.progress):
+            for name, weight in lazy.model.named_parameters():
+                meter.add(sample_values(base.read(base.model.get_parameter(name))), lazy.read(weight))
+        if self.check_rounding(meter.summarize()):
+            dtype = torch.float32
+            require_float32(lazy.model.config)
+
         weights = lazy.model.state_dict()
         with lazy.report_reads("writing weights", self.progress):
-            ModelWriter(lazy.model, self.dtype).write(target, lambda name, _rank: lazy.read(weights[name]))
+            ModelWriter(lazy.model, dtype).write(target, lambda name, _rank: lazy.read(weights[name]))
 
 
 def choose_save_dtype(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -> torch.dtype:
-    """The dtype in which a converted model is saved: the training dtype, or that of the base model's files if it is
-    narrower. In a wider dtype than its base, a pruned model might be no smaller."""
+    """The dtype in which a converted model is saved, if that keeps its training: the training dtype, or that of the
+    base model's files if it is narrower. In a wider dtype than its base, a pruned model might be no smaller."""
+    # The base model of a recovery may hold what a joint mask search has trained, whatever dtype the run computes in.
+    if needs_float32(prepared.model.folder) and not _names_16_bits(job):
+        return torch.float32
+
     config = prepared.load_config(job)
     trained = getattr(torch, plan.dtype)
     stored = get_stored_dtype(config)
     return stored if stored.itemsize < trained.itemsize else trained
+
+
+def _names_16_bits(job: TrainJob) -> bool:
+    return job.model.dtype not in ("auto", "float32")
 
 
 @contextmanager

@@ -6,7 +6,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,8 @@ from lmray.components.methods._masking import PruningFinalizer
 from lmray.components.methods.base import ModelFinalizer
 from lmray.errors import ArtifactError
 from lmray.job import TrainJob
-from lmray.models.kernels.attention import set_packed_attention
+from lmray.models.kernels.attention import SDPA, VARLEN, set_packed_attention
+from lmray.models.kernels.packing_support import FLASH
 from lmray.models.loading.classifier import to_classifier
 from lmray.models.loading.load import load_empty_model, load_model
 from lmray.models.loading.weight_files import save_model
@@ -158,7 +159,8 @@ class TrainedModel:
             free_memory()
 
         model: Any = self._load_weights()
-        set_packed_attention(model, self.plan.packed_attention)
+        plan = _widen_plan(self.plan) if self._is_widened else self.plan
+        set_packed_attention(model, plan.packed_attention)
         self._num_finalized = model.num_parameters()
         dtype = torch.float32 if self._is_widened else converter.dtype
         with quiet():
@@ -209,10 +211,10 @@ class TrainedModel:
 
         if self.job.adapter.artifact_kind == "model" or self.is_finalized:
             # The folder holds a full model, whose config already has the RoPE scaling.
-            options = make_load_options(self.job, self.plan) | {"rope_scaling": None, "device": self.device}
-            dtype = "float32" if needs_float32(self.weights) else self.plan.dtype
-            model = load_model(self.weights, dtype, **options)
-            configure_model(self.job, self.plan, model)
+            plan = _widen_plan(self.plan) if needs_float32(self.weights) else self.plan
+            options = make_load_options(self.job, plan) | {"rope_scaling": None, "device": self.device}
+            model = load_model(self.weights, plan.dtype, **options)
+            configure_model(self.job, plan, model)
             return model
 
         model = load_base_model(self.job, self.plan, self.prepared, self.device, may_share=may_share)
@@ -226,3 +228,11 @@ class TrainedModel:
         if self.job.evaluate.engine is not None or self.job.quantize:  # both need the shared model's memory
             shared.release_model()
         free_memory()
+
+
+def _widen_plan(plan: TrainPlan) -> TrainPlan:
+    """The plan for a result that needs float32, which the FlashAttention kernels of a 16-bit run do not take."""
+    if plan.dtype == "float32":
+        return plan
+    attention = SDPA if plan.attention in (FLASH, VARLEN) else plan.attention
+    return replace(plan, dtype="float32", attention=attention)

@@ -13,17 +13,21 @@ from safetensors.torch import load_file
 from lmray.components.methods.reward import Reward
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, CapacityError
+from lmray.models.exporting.export import export
 from lmray.models.loading import lazy_model, merge_to_disk
 from lmray.models.loading.classifier import add_score_head, load_classifier, to_classifier
 from lmray.models.loading.load import load_model
+from lmray.models.loading.opened import OpenedModel
 from lmray.models.merge_rounding import needs_float32
+from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.runs.checkpoints import checkpoint_name, list_names
 from lmray.store.storage.files import folder_digests, make_temporary_path
-from lmray.store.storage.store import run_folder
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.ending import final_evaluation
+from lmray.train.planning import precision
 from lmray.train.saving.conversion import Converter
 from lmray.train.trainer import Trainer
 from tests import pooling_models
@@ -32,6 +36,7 @@ from tests.support.ranks import train_ranks
 pytestmark = pytest.mark.integration
 IDS = torch.arange(3, 83).view(4, 20)
 MASKED = {"name": "prune", "recovery": "masked", "multiple_of": 4}
+SLICED = MASKED | {"recovery": "sliced"}
 GENTLE = {"train__learning_rate": 2e-6, "train__max_steps": 3}
 
 
@@ -278,14 +283,57 @@ def test_reranker_keeps_a_small_update(tmp_path):
     assert list_saved_dtypes(job) == {torch.float32}
 
 
+def measure_unrounded_share(folder: Path) -> float:
+    """The share of the query weights in `folder` that bfloat16 cannot hold, as `dtype: auto` loads them."""
+    model = OpenedModel.from_folder(folder).load()
+    weight = model.model.layers[0].self_attn.q_proj.weight
+    return float((weight.bfloat16().float() != weight.float()).float().mean())
+
+
+@pytest.mark.parametrize(
+    ("method", "changes"),
+    [
+        (MASKED, {}),
+        pytest.param(SLICED, {}, marks=pytest.mark.slow),
+        pytest.param(MASKED | {"shape": "hetero"}, {}, marks=pytest.mark.slow),
+        pytest.param(SLICED | {"name": "atp", "search": "joint"}, {"train__max_steps": 6}, marks=pytest.mark.slow),
+    ],
+)
+def test_pruned_model_keeps_a_small_update(bf16_model, tiny_data, tmp_path, monkeypatch, method, changes):
+    monkeypatch.setattr(precision, "choose_common_dtype", lambda *_, **__: ("bfloat16", "as on a GPU"))
+    evaluate = Mock(wraps=final_evaluation.evaluate_model)
+    monkeypatch.setattr(final_evaluation, "evaluate_model", evaluate)
+    settings = {"model__dtype": "auto", "evaluate": {"tasks": ["loss"], "base": False}, "output": {"artifact": "small"}}
+    job = tiny_job(bf16_model, tiny_data, tmp_path / "store", method=method, **(GENTLE | settings | changes))
+    result = run_here(job, tmp_path / "scratch")
+
+    assert not [warning for warning in list_warnings(result) if "rounding" in warning]
+    assert measure_unrounded_share(run_folder(job) / "model") > 0.9
+    assert {weight.dtype for weight in evaluate.call_args.args[0].parameters()} == {torch.float32}
+    assert result.metrics["model.bytes"] > 4 * result.metrics["model.parameters"]
+    if method.get("search") == "joint":
+        assert measure_unrounded_share(run_folder(job) / "pruned") > 0.9
+
+    artifacts = Artifacts(open_store(job.storage))
+    export(artifacts, artifacts.find("small"), tmp_path / "exported")
+    assert needs_float32(tmp_path / "exported")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("recovery", ["sliced", "masked"])
-def test_pruned_model_stays_small_and_warns(bf16_model, tiny_data, tmp_path, recovery):
-    method = {"name": "prune", "recovery": recovery, "multiple_of": 4}
-    job = tiny_job(bf16_model, tiny_data, tmp_path / "store", method=method, **GENTLE)
+@pytest.mark.parametrize("method", [SLICED, MASKED])
+def test_pruned_model_keeps_the_16_bits_that_its_job_names(bf16_model, tiny_data, tmp_path, method):
+    job = tiny_job(bf16_model, tiny_data, tmp_path / "store", method=method, model__dtype="bfloat16", **GENTLE)
     warnings = list_warnings(run_here(job, tmp_path / "scratch"))
     assert list_saved_dtypes(job) == {torch.bfloat16}
     assert "train.learning_rate" in warnings[0]
+
+
+@pytest.mark.slow
+def test_fully_tuned_pruned_model_keeps_a_small_update(bf16_model, tiny_data, tmp_path):
+    job = tiny_job(bf16_model, tiny_data, tmp_path / "store", method=SLICED, adapter="full", **GENTLE)
+    run_here(job, tmp_path / "scratch")
+    assert needs_float32(run_folder(job) / "model")
+    assert measure_unrounded_share(run_folder(job) / "model") > 0.9
 
 
 @pytest.mark.slow
