@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 
+from lmray.common.folders import make_folder
 from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.progress_state import ProgressFile
 from lmray.store.run_folder import RunFolder
@@ -216,8 +217,8 @@ class LocalContext:
         self._last: Path | None = None
         """The last committed checkpoint, which the hint of a storage error names."""
 
-        folder.mkdir(parents=True, exist_ok=True)
-        scratch.mkdir(parents=True, exist_ok=True)
+        make_folder(folder)
+        make_folder(scratch)
         self._events = EventLog(folder / RunFolder.EVENTS)
         self._progress = ProgressFile(folder)
 

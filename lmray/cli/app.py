@@ -124,7 +124,9 @@ def bench(
     ],
 ) -> None:
     """Run a benchmark; all but `endpoint` need a clone. `lmray bench NAME -- --help` lists its options."""
+    from lmray.common.folders import make_folder
     from lmray.config.installation import require_full_install
+    from lmray.config.places import cache_root
     from lmray.config.shipped import find_shipped_folder
 
     require_full_install("lmray bench", instead="")
@@ -135,6 +137,7 @@ def bench(
         hint = did_you_mean(name, names) or "the others are part of the repository: run this command from a clone"
         raise ConfigError(f"benchmark `{name}`", "does not exist", allowed=", ".join(names) or "none here", hint=hint)
     script = folder / f"{name.replace('-', '_')}.py"
+    make_folder(cache_root())  # or the first peer that a benchmark installs would create it
     raise typer.Exit(subprocess.call([sys.executable, str(script), *context.args]))
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
+
+from lmray.common.folders import get_default_cache, get_default_store
 
 DATA_CACHE_VARIABLE = "LMRAY_DATA_CACHE"
 JOB_FILE_FOLDER = ContextVar("folder of the file that is decoded", default=Path())
@@ -27,7 +28,7 @@ def store_root() -> Path:
     store = os.environ.get("LMRAY_STORE")
     if store:
         return Path(store).expanduser().absolute()
-    return _make_private(Path.home().absolute() / ".lmray" / "store")
+    return get_default_store()
 
 
 def cache_root() -> Path:
@@ -35,16 +36,7 @@ def cache_root() -> Path:
     cache = os.environ.get("LMRAY_CACHE")
     if cache:
         return Path(cache).expanduser().absolute()
-    caches = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    return _make_private(caches.expanduser().absolute() / "lmray")
-
-
-def _make_private(folder: Path) -> Path:
-    """Creates `folder` for its owner alone, since it will hold copies of the user's rows. This happens when its path is
-    looked up, because any writer would otherwise create it as a parent, with the umask's permissions."""
-    with suppress(OSError):  # reading needs no folder, and a writer reports the cause
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return folder
+    return get_default_cache()
 
 
 def data_cache_root() -> Path:

@@ -17,6 +17,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from lmray.common.folders import make_folder
 from lmray.common.logs import get_logger
 from lmray.errors import CheckpointError, LmrayError
 from lmray.store.storage.files import keep_if_edited, remove_abandoned, sha256_file, write_atomic, write_json
@@ -93,7 +94,7 @@ class ShardStore:
     def clean_up(self) -> None:
         """Reset attempt counts and remove leftovers of killed writers. The caller must be the only active run."""
         for folder in (self.folder, self.output_folder):
-            folder.mkdir(parents=True, exist_ok=True)
+            make_folder(folder)
             remove_abandoned(folder)
         for path in self.folder.glob("*.attempts"):
             path.unlink(missing_ok=True)

@@ -15,6 +15,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
+from lmray.common.folders import make_folder
 from lmray.common.logs import get_logger
 from lmray.common.units import human_bytes
 from lmray.models.tensors import save_tensors
@@ -49,7 +50,7 @@ class TensorCache:
             return
         path = self._get_path(key)
         try:
-            path.parent.mkdir(parents=True, exist_ok=True)
+            make_folder(path.parent)
             if (free := shutil.disk_usage(path.parent).free) < MIN_FREE_BYTES:
                 raise OSError(f"only {human_bytes(free)} are free")
             save_tensors({name: tensor.clone() for name, tensor in tensors.items()}, path)

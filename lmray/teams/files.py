@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
+from lmray.common.folders import make_folder
 from lmray.common.units import human_bytes
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.store.storage.file_store import FileStore
@@ -115,7 +116,7 @@ class Files:
     def make_spool_path(self, team: str) -> Path:
         """A hidden path for an upload, from which `add` needs no copy in a folder store."""
         folder = self._store.root / self._get_folder(team)
-        folder.mkdir(parents=True, exist_ok=True)
+        make_folder(folder)
         remove_abandoned(folder)
         return make_temporary_path(folder / "upload")
 

@@ -125,7 +125,7 @@ def run_commands(url: str) -> None:
     for command in FULL_COMMANDS:
         expect(command, 2, "pip install")
     assert not failures, "\n".join(failures)
-    assert not any(Path(".lmray/store").glob("*")), "a refused command has left something"
+    assert not Path(".lmray/store").exists(), "a refused command has left something"
 
 
 def call_functions(url: str) -> None:

@@ -20,6 +20,7 @@ from filelock import FileLock
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save_file
 
+from lmray.common.folders import make_folder
 from lmray.config.places import data_cache_root
 from lmray.errors import ArtifactError, CapacityError, DataError
 from lmray.store.storage.cache_use import mark_in_use
@@ -54,7 +55,7 @@ def load_or_build(
     folder = data_cache_root() / kind / key
     mark_in_use(folder)
     try:
-        folder.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(folder.parent)
         with FileLock(folder.with_name(f".{key}.lock")):
             result = _read(folder, read)
             if result is None:

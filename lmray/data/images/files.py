@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
+from lmray.common.folders import make_folder
 from lmray.config.places import data_cache_root
 from lmray.data.readers.downloads import is_url
 from lmray.data.values import describe_type
@@ -110,7 +111,7 @@ class ImageFiles:
 
 def _write_file(path: Path, data: bytes) -> None:
     """Atomic, but without fsync, which would dominate the time. `check_unchanged` finds a file that a crash cut."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(path.parent)
     temporary = make_temporary_path(path)
     try:
         temporary.write_bytes(data)

@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 import fsspec
 from filelock import FileLock
 
+from lmray.common.folders import make_folder
 from lmray.common.redaction import REDACTED, SHORT_URL, shorten_url
 from lmray.config.paths import is_partition
 from lmray.config.places import data_cache_root
@@ -139,7 +140,7 @@ def _download_cached(filesystem: AbstractFileSystem, path: str, where: str) -> P
     digest = hashlib.sha256(f"{name} {sorted(version.items())}".encode()).hexdigest()
     file = data_cache_root() / "data" / f"{digest[:32]}{_get_suffix(path)}"
     mark_in_use(file)
-    file.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(file.parent)
     with FileLock(file.with_name(f".{file.name}.lock")):
         # A size alone does not tell whether a label was corrected.
         if not file.is_file() or version.keys() <= {"size"}:

@@ -19,6 +19,7 @@ from filelock import FileLock
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 from safetensors import SafetensorError, safe_open
 
+from lmray.common.folders import make_folder
 from lmray.config.paths import JOB_FOLDER
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
@@ -369,7 +370,7 @@ def _from_wheel(source: str) -> Path:
 def _convert_cached(gguf: Path, name: str) -> Path:
     folder = cache_root() / "models" / CONVERTED / name
     mark_in_use(folder)
-    folder.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(folder.parent)
     with FileLock(folder.with_name(f".{name}.lock")):
         if not (folder / "config.json").is_file():
             from lmray.models.loading.gguf import convert_gguf
@@ -386,7 +387,7 @@ def _convert_cached(gguf: Path, name: str) -> Path:
 def _from_builtin(model: BuiltinModel) -> Path:
     folder = cache_root() / "models" / CONVERTED / model.name
     mark_in_use(folder)
-    folder.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(folder.parent)
     with FileLock(folder.with_name(f".{model.name}.lock")):
         if not (folder / "config.json").is_file():
             from lmray.models.loading.gguf import convert_gguf
@@ -475,7 +476,7 @@ def _hash_files(paths: list[Path]) -> dict[str, str]:
         return {}
     keys = {path: f"{path.resolve()} {path.stat().st_size} {path.stat().st_mtime_ns}" for path in paths}
     cache_file = cache_root() / "digests.json"
-    cache_file.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(cache_file.parent)
     with FileLock(cache_file.with_name(".digests.lock")):
         known = json.loads(cache_file.read_text(encoding="utf-8")) if cache_file.is_file() else {}
         new = [path for path in paths if keys[path] not in known]

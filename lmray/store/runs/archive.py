@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
+from lmray.common.folders import make_folder
 from lmray.errors import RunConflictError
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.mirror import OWNER, PROGRESS
@@ -61,7 +62,7 @@ def archive_files(storage: RunStorage) -> Path:
     staging = make_temporary_path(archive.folder)
     try:
         for path in paths:
-            (staging / path).parent.mkdir(parents=True, exist_ok=True)
+            make_folder((staging / path).parent)
             shutil.copy2(run / path, staging / path, follow_symlinks=False)
         move_folder(staging, archive.folder)  # it replaces what a removed archive has left in a bucket's mirror
     finally:

@@ -17,6 +17,7 @@ from typing import cast
 
 from filelock import FileLock
 
+from lmray.common.folders import make_folder
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.errors import ArtifactError
 from lmray.store.runs.checkpoints import (
@@ -95,7 +96,7 @@ class BucketCheckpoints:
         with suppress(OSError):
             for path in files:
                 target = self._folder / name / path.relative_to(part)
-                target.parent.mkdir(parents=True, exist_ok=True)
+                make_folder(target.parent)
                 os.replace(path, target)
         for older in sorted(self._folder.glob("checkpoint-*"))[:-MAX_CHECKPOINTS]:
             shutil.rmtree(older, ignore_errors=True)
@@ -140,6 +141,7 @@ class BucketCheckpoints:
             problem = f"unreadable manifest: {error}"
             raise ArtifactError(f"{where}/{MANIFEST}", problem, hint="the checkpoint is incomplete") from None
         listed = {MANIFEST, *digests}
+        make_folder(self._folder)
         with FileLock(self._folder / LOCK):
             write_atomic(folder / MANIFEST, content)
             for path in list(folder.rglob("*")):

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from lmray.common.folders import make_folder
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.errors import ArtifactError, CheckpointError
 from lmray.store.runs.layout import CHECKPOINT
@@ -80,7 +81,7 @@ def add_part(part: Path, staging: Path, rank: int) -> None:
     for source in sorted(path for path in part.rglob("*") if path.is_file()):
         name = source.relative_to(part)
         target = staging / (part_manifest_name(rank) if name == Path(MANIFEST) else name)
-        target.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(target.parent)
         HEARTBEAT.beat(f"copying {name}")
         shutil.copyfile(source, target)
         fsync(target)

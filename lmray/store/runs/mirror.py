@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 from filelock import FileLock, Timeout
 
+from lmray.common.folders import make_folder
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.event_segments import (
     choose_segment,
@@ -108,7 +109,7 @@ class RunMirror:
                 if not is_stale or (reset and name == PROGRESS):
                     continue
 
-                path.parent.mkdir(parents=True, exist_ok=True)
+                make_folder(path.parent)
                 if path.name == RunFolder.EVENTS:
                     self._download_log(name, objects, index, reset=reset)
                 elif weights or not name.endswith(WEIGHT_SUFFIXES):
@@ -268,7 +269,7 @@ class RunMirror:
     def _locked_index(self, *, wait: bool = True) -> Iterator[MirrorIndex]:
         """Locks the mirror and yields its index, which is saved on exit even after an error. Without `wait`, raises
         _BusyError if another process holds the lock."""
-        self.folder.mkdir(parents=True, exist_ok=True)
+        make_folder(self.folder)
         lock = FileLock(self.folder / LOCK, timeout=-1 if wait else 0)
         try:
             lock.acquire()

@@ -21,6 +21,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from lmray.common.folders import make_folder
 from lmray.common.logs import get_logger
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs import layout
@@ -233,7 +234,7 @@ def clear_subfolder(path: Path) -> None:
     aside = next(folder for number in count(1) if not (folder := run / f"kept-{path.name}.{number}").exists())
     for name in files.kept:
         target = aside / Path(name).relative_to(path.name)
-        target.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(target.parent)
         os.replace(run / name, target)
     logger.warning(f"{path} is written again, so {join_some(files.kept, ', ')} moved to {aside.name}")
 

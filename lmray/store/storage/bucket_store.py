@@ -24,6 +24,7 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
 from obstore.store import from_url
 
+from lmray.common.folders import make_folder
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.common.units import human_seconds
 from lmray.config.places import cache_root
@@ -124,7 +125,7 @@ class BucketStore:
         self._request(action, lambda: run_while_alive(request, is_alive, location=self.location))
 
     def fetch(self, key: str, path: Path) -> bool:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(path.parent)
         HEARTBEAT.beat(f"reading {self.location}/{key}")
         try:
             with open(path, "wb") as file:

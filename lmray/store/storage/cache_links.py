@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from lmray.common.folders import make_folder
 from lmray.store.storage.files import link_or_copy, sha256_file
 
 FILES = "files"
@@ -17,7 +18,7 @@ FILES = "files"
 def link_cached_file(entry: Path, name: str, target: Path, sha256: str | None) -> bool:
     """Makes `target` the file `name` of an entry with the key of `entry`. Returns False if none has it intact."""
     key = entry.name.partition("-")[0]
-    target.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(target.parent)
     for folder in (entry.with_name(key), *entry.parent.glob(f"{key}-*/{FILES}")):
         with suppress(FileNotFoundError, PermissionError):  # it is not downloaded, just removed, or another user's
             if sha256 is None or sha256_file(folder / name) == sha256:

@@ -14,6 +14,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from lmray.common.folders import make_folder
+
 FOLDER = ".in-use"
 
 
@@ -42,7 +44,7 @@ class _UseList:
 
     def _open(self, root: Path) -> None:
         self.close()
-        (root / FOLDER).mkdir(parents=True, exist_ok=True)
+        make_folder(root / FOLDER)
         list_in_use(root)  # removes the files of ended processes
 
         # It gets its name once it is locked; before that, it would pass for the file of an ended process.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from filelock import FileLock
 
+from lmray.common.folders import make_folder
 from lmray.store.storage.files import (
     check_writable,
     explain_write_errors,
@@ -58,7 +59,7 @@ class FileStore:
 
     def _prepare(self, key: str) -> Path:
         path = self.root / key
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(path.parent)
         remove_abandoned(path.parent)
         return path
 
@@ -76,7 +77,7 @@ class FileStore:
         return self
 
     def fetch(self, key: str, path: Path) -> bool:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(path.parent)
         try:
             shutil.copyfile(self.root / key, path)
         except FileNotFoundError:
@@ -182,5 +183,5 @@ class FileStore:
     def lock(self, key: str) -> FileLock:
         """The lock under which `compare_and_swap` changes `key`. It ends with its process, and writes no bytes."""
         path = self.root / key
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(path.parent)
         return FileLock(path.with_name(f".{path.name}.lock"))

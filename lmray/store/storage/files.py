@@ -21,6 +21,7 @@ from typing import Any
 
 from filelock import FileLock, Timeout
 
+from lmray.common.folders import make_folder
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.errors import ArtifactError, CapacityError, RunInUseError
 from lmray.store.storage.cache_use import mark_in_use
@@ -58,7 +59,7 @@ PID_NAMESPACE = Path("/proc/self/ns/pid")
 
 def write_atomic(path: Path, content: bytes | str) -> None:
     """Writes `content` to `path` by temporary name, fsync and rename."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(path.parent)
     temporary = make_temporary_path(path)
     try:
         with open(temporary, "wb") as file:
@@ -230,7 +231,7 @@ def check_writable(folder: Path) -> None:
 @contextmanager
 def write_lock(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> Iterator[None]:
     """Locks `folder` until the block or process ends. Raises CapacityError if it is still held after `wait_s`."""
-    folder.mkdir(parents=True, exist_ok=True)
+    make_folder(folder)
     lock = FileLock(folder / lock_name, timeout=max(wait_s, PROBE_WAIT_S))
     try:
         lock.acquire()
@@ -296,7 +297,7 @@ def build_once(folder: Path, build: Callable[[Path], None]) -> Path:
     """Returns `folder`, first creating it atomically if it is missing; concurrent callers build it once. `build`
     receives the path of the folder to create. Leftovers of a killed build are removed."""
     mark_in_use(folder)
-    folder.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(folder.parent)
     scratch = folder.with_name(f".{folder.name}.tmp")
     with FileLock(folder.with_name(f".{folder.name}.lock")):
         if not folder.is_dir():

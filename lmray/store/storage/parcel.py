@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from lmray.common.folders import make_folder
 from lmray.common.units import human_bytes
 from lmray.errors import ArtifactError, CapacityError
 from lmray.store.storage.files import folder_digests, fsync, move_folder, sha256_file
@@ -62,7 +63,7 @@ def unpack(manifest: Manifest, parts: Iterator[bytes], folder: Path) -> None:
         if paths[name].exists():
             found = "has the name of another file on this file system, which ignores case"
             raise ArtifactError(f"file `{name}`", found, hint="download the two into different folders")
-        paths[name].parent.mkdir(parents=True, exist_ok=True)
+        make_folder(paths[name].parent)
 
         digest = hashlib.sha256()
         num_missing = entry["bytes"]
@@ -119,7 +120,7 @@ def stage_files(target: Path, *, overwrite: bool) -> Iterator[Path]:
             _move_files(scratch, staged, target, overwrite=overwrite)
         else:
             scratch.remember(staged)
-            target.parent.mkdir(parents=True, exist_ok=True)
+            make_folder(target.parent)
             move_folder(staged, target)
 
 
@@ -135,7 +136,7 @@ def _move_files(scratch: Scratch, staged: Path, target: Path, *, overwrite: bool
 
     scratch.remember(staged)
     for file, path in moves.items():
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(path.parent)
         fsync(file)
         os.replace(file, path)
         fsync(path.parent)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TextIO
 
+from lmray.common.folders import make_folder
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.store.storage.files import fsync, sha256_json
@@ -59,12 +60,12 @@ def open_scratch(target: Path, parent: Path | None = None) -> Iterator[Scratch]:
     """
     target = target.resolve()
     folder = _get_folder(target, parent or target.parent)
-    folder.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(folder.parent)
     with _get_record(folder).open("a", encoding="utf-8") as record:
         if not _try_lock(record):
             raise ArtifactError(str(target), "is being written by another process", hint="wait for it to end")
         with suppress(OSError):  # the link exists, or the cache is read-only
-            _get_link(folder).parent.mkdir(parents=True, exist_ok=True)
+            make_folder(_get_link(folder).parent)
             _get_link(folder).symlink_to(folder)
 
         is_done = False

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from filelock import FileLock
 
+from lmray.common.folders import make_folder
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.store.storage.cache_use import mark_in_use
@@ -31,7 +32,7 @@ def fetch_wheel(package: str) -> Path:
         raise ArtifactError(f"pypi:{package}", "is not a valid package name", allowed="NAME or NAME==VERSION")
     folder = get_wheel_folder(package)
     mark_in_use(folder)
-    folder.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(folder.parent)
     with FileLock(folder.with_name(f".{package}.lock")):
         if not folder.is_dir():
             _download(package, folder)

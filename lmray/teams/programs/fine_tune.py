@@ -14,6 +14,7 @@ from typing import Any
 
 from filelock import FileLock
 
+from lmray.common.folders import make_folder
 from lmray.common.logs import get_logger
 from lmray.common.units import human_bytes
 from lmray.config.places import cache_root
@@ -44,7 +45,7 @@ def _validate_in_child(
     """Validates the job in a child process, which keeps torch out of this one."""
     # One at a time on a machine, because validation comes before the queue and each child loads torch. The team's
     # lock is taken first, so that a team has at most one job waiting for the machine's.
-    cache_root().mkdir(parents=True, exist_ok=True)
+    make_folder(cache_root())
     team_lock = FileLock(cache_root() / f"validation-{sha256_json([endpoint, record.team])[:16]}.lock")
     with team_lock, FileLock(cache_root() / "validation.lock"):
         return call_in_subprocess(validate, record, location, endpoint, cluster, VALIDATION_TIMEOUT_S)

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import os
 import stat
+from pathlib import Path
 
 import pytest
 
-from lmray.config.places import cache_root
+from lmray.config.places import cache_root, store_place, store_root
+from lmray.launcher.records import open_record_store
+from lmray.store.storage.cache_use import mark_in_use
+from lmray.store.storage.files import build_once, write_atomic, write_lock
 from lmray.store.storage.store import open_store
 
 
@@ -24,7 +28,7 @@ def home(tmp_path, monkeypatch):
 def write_and_read_modes():
     store = open_store()
     store.put("runs/a/rows", b"private")
-    (cache_root() / "data").mkdir(parents=True, exist_ok=True)
+    write_atomic(cache_root() / "data" / "rows", b"private")
     return [stat.S_IMODE(folder.stat().st_mode) for folder in (store.root, cache_root())]
 
 
@@ -43,3 +47,33 @@ def test_named_folders_keep_their_permissions(home, monkeypatch):
     monkeypatch.setenv("LMRAY_STORE", str(home / "team"))
     monkeypatch.setenv("LMRAY_CACHE", str(home / "new"))
     assert write_and_read_modes() == [0o775, 0o755]
+
+
+def test_reading_creates_nothing(home):
+    before = sorted(home.rglob("*"))
+    assert open_store().list("runs") == [] and not cache_root().exists()
+    assert open_record_store(store_place(), creates_store=False) is None
+    assert sorted(home.rglob("*")) == before
+
+
+def hold_lock(folder):
+    with write_lock(folder):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("get_root", "write"),
+    [
+        (store_root, hold_lock),
+        (store_root, lambda folder: open_store().compare_and_swap("a/b", None, b"")),
+        (cache_root, lambda folder: build_once(folder, Path.mkdir)),
+        (cache_root, lambda folder: write_atomic(folder.resolve(), b"")),
+        (cache_root, mark_in_use),
+    ],
+)
+def test_any_first_write_creates_a_private_folder(home, monkeypatch, get_root, write):
+    (home / "real").mkdir()
+    (home / "link").symlink_to(home / "real")
+    monkeypatch.setenv("HOME", str(home / "link"))
+    write(get_root() / "a" / "b")
+    assert stat.S_IMODE(get_root().stat().st_mode) == 0o700
