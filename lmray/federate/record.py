@@ -13,9 +13,10 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from lmray.store.run_folder import RunFolder
 from lmray.store.runs.written import RunFiles
 from lmray.store.storage.file_store import FileStore
-from lmray.store.storage.files import write_json
+from lmray.store.storage.files import read_json, write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.rounds import upgrade_round
 
@@ -130,6 +131,14 @@ def write_round(folder: Path, record: RoundRecord) -> None:
 def read_rounds(folder: Path) -> tuple[RoundRecord, ...]:
     """All finished rounds, in order."""
     return tuple(map(_read_round, sorted((folder / ROUNDS_FOLDER).glob(f"*/{ROUND_FILE}"))))
+
+
+def list_known_sites(folder: Path) -> set[str]:
+    """The sites that the run in `folder` may have asked to train. A site is planned before its first request."""
+    known = {name for record in read_rounds(folder) for name in record.standing}
+    if (path := folder / RunFolder.PLAN).is_file():
+        known |= {entry["site"] for entry in read_json(path, hint="remove it to replan the sites")["sites"]}
+    return known
 
 
 def _read_round(path: Path) -> RoundRecord:

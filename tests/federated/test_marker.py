@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import json
+import shutil
 import socket
 import sys
 import threading
@@ -226,6 +227,20 @@ def test_honest_federation_succeeds_and_is_logged(grid, model, tmp_path, fields)
     received = [from_record(reply.content)[1] for reply in grid.replies if "adapter" in reply.content]
     assert logged == {sha256(body).hexdigest() for body in received}
     assert len(logged) == (0 if job.protect.secure_aggregation else 2)
+
+
+def test_a_removed_runs_name_is_refused_and_a_run_goes_on(grid, model, tmp_path):
+    grid.add_site(write_site(tmp_path, model, "north"))
+
+    def run(rounds):
+        tree = make_tree(model, rounds=rounds, protect={"tolerance": None})
+        server.main(grid, Context(1, 1, {}, RecordDict(), {server.JOB: json.dumps(tree)}))
+
+    run(1)
+    run(2)
+    shutil.rmtree(tmp_path / "store" / "runs" / "across")
+    with pytest.raises(ConfigError, match="name_in_use"):
+        run(1)
 
 
 def test_update_never_leaves_without_masks(grid, model, tmp_path):

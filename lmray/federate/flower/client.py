@@ -99,7 +99,10 @@ def _make_handler(head: Mapping[str, Any]) -> SiteHandler:
         policy.check(job, head.get("asked"))
         from lmray.federate.flower.site import SiteHandler
 
-        return SiteHandler(policy, job)
+        handler = SiteHandler(policy, job)
+        if head.get("is_new_site"):
+            handler.check_name_is_unused()
+        return handler
     finally:
         gc.freeze()
         gc.enable()

@@ -36,6 +36,10 @@ MEANINGS: Mapping[str, tuple[str, str]] = {
     "refused": ("its policy refuses", "leave that out of the job"),
     "unknown_field": ("does not know a key in", SAME_RELEASE),
     "outside_hours": ("is outside its working hours", "run the federation within the site's `agrees.hours`"),
+    "name_in_use": (
+        "has the runs of an earlier federation of this name, whose updates it would send again",
+        "give the federation a new `name`",
+    ),
     "invalid_policy": ("cannot read its policy file", "`lmray site POLICY` there says what is wrong with it"),
     "invalid_job": (
         "cannot run the job as it is set",

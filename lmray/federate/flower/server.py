@@ -30,6 +30,7 @@ from lmray.federate.messages import EvalRequest, SecureMean, TrainRequest, Train
 from lmray.federate.plan import SiteCapacity
 from lmray.federate.prepare import check_aggregator, make_adapter_config, read_adapted_shapes
 from lmray.federate.program import run_federation
+from lmray.federate.record import list_known_sites
 from lmray.federate.setup import FederationSetup
 from lmray.federate.site_worker import SiteWorker, compute_base_digest, load_plain_tokenizer
 from lmray.job import FederateJob, Site
@@ -109,9 +110,10 @@ class Nodes:
     def stop(self) -> None:
         """Does nothing: sites save their own checkpoints."""
 
-    def describe_sites(self) -> list[dict[str, Any]]:
+    def describe_sites(self, known: Collection[str] = ()) -> list[dict[str, Any]]:
         """Waits for all sites to connect and returns their descriptions. After a timeout `min_sites` are enough; with
-        fewer it raises RemoteError."""
+        fewer it raises RemoteError. Raises ConfigError for a site that has runs under the federation's name, unless it
+        is `known` to this run."""
         deadline = time.monotonic() + WAIT_S
         logged = ""
         while missing := sorted(self._names - self._refresh_sites().keys()):
@@ -127,7 +129,7 @@ class Nodes:
             hint = REGISTER_HINT if self._refused else "run `lmray site POLICY` at each site"
             raise RemoteError(f"federation `{self._job.name}`", problem, hint=hint)
         with ThreadPoolExecutor(len(connected)) as pool:
-            return [*pool.map(self._describe_site, connected)]
+            return [*pool.map(lambda name: self._describe_site(name, is_new=name not in known), connected)]
 
     def _refresh_sites(self) -> dict[str, int]:
         """The node ids of connected sites, by name. Checks the names of new nodes."""
@@ -165,8 +167,8 @@ class Nodes:
         self._refused.add(node)
         logger.warning(f"node {node} {problem}, so it takes no part\n  hint: {REGISTER_HINT}")
 
-    def _describe_site(self, name: str) -> dict[str, Any]:
-        description, _ = self._request(name, "query.means", {"job": self._job_tree})
+    def _describe_site(self, name: str, *, is_new: bool) -> dict[str, Any]:
+        description, _ = self._request(name, "query.means", {"job": self._job_tree, "is_new_site": is_new})
         if description["means"]["site"]["name"] != name:
             raise RemoteError(f"site `{name}`", "describes itself under another name", hint="remove it from `sites`")
         return description
@@ -236,6 +238,6 @@ def main(grid: Grid, context: Context) -> None:
     storage.pull()
     nodes = Nodes(grid, job)
     with storage.write_lock(wait_s=DISCONNECT_TIMEOUT_S), storage.syncing_up(Retry()):
-        setup = setting_of(job, nodes.describe_sites())
+        setup = setting_of(job, nodes.describe_sites(list_known_sites(storage.folder)))
         setup.aggregate_securely = nodes.aggregate_securely if job.protect.secure_aggregation else None
         run_federation(job, nodes, setup)

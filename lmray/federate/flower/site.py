@@ -64,9 +64,18 @@ class SiteHandler:
         location = open_store(policy.storage).location  # never the store that the job names
         job = job.model_copy(update={"superlink": None, "storage": location})
         place = get_site_place(job, policy.site.name)
+        self._place = place
         self.site, self._choices = _choose_rows(policy.site, job, open_run_storage(job, place).folder)
         self.job = job.model_copy(update={"sites": (self.site,)})
         self.worker = SiteWorker(place, make_aggregation_mode(job), memory_bytes=self.site.memory_bytes)
+
+    def check_name_is_unused(self) -> None:
+        """Raises PolicyError if the site has trained for a federation of this name. Its runs are found by that name
+        and by their rounds, so they would answer the requests of another federation."""
+        store = open_store(self.job.storage)
+        if any(name.startswith("from-") for name in store.folders(self._place)):
+            found = f"has the runs of an earlier federation `{self.job.name}`, in {store.location}/{self._place}"
+            raise PolicyError(f"site `{self.site.name}`", found, code="name_in_use")
 
     def describe(self, request: dict[str, Any], body: bytes) -> SiteReply:
         """The site's capacity and model digest, from which the coordinator plans."""

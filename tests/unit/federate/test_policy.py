@@ -11,6 +11,7 @@ import yaml
 from lmray.data.examples import read_examples
 from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError
+from lmray.federate.flower.error_codes import decode_error, encode_error
 from lmray.federate.flower.policy import read_policy
 from lmray.federate.flower.site import SiteHandler
 from lmray.federate.jobs import make_site_job
@@ -22,6 +23,7 @@ from lmray.federate.record import SiteState
 from lmray.job.stored import write_stored_job
 from lmray.scheduling.resources.hardware import Machine
 from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import write_jsonl
 
 
@@ -113,6 +115,15 @@ def test_site_ignores_paths_from_federation(policy, tmp_path):
 def test_site_refuses_an_invalid_secure_weight(policy, weight):
     with pytest.raises(ConfigError, match=r"site `north`: .*weight from 1 to"):
         SiteHandler(*policy()).get_update({}, weight)
+
+
+def test_site_refuses_a_new_federation_under_a_name_that_it_has_trained_for(policy):
+    site_policy, job = policy()
+    SiteHandler(site_policy, job).check_name_is_unused()
+    open_store(site_policy.storage).put("runs/together/sites/north/from-0001/left/00000002.json", b"{}")
+    with pytest.raises(ConfigError) as caught:
+        SiteHandler(site_policy, job).check_name_is_unused()
+    assert "new `name`" in decode_error("site `north`", encode_error(caught.value)).hint
 
 
 def test_working_hours_span_midnight(policy):
