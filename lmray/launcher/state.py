@@ -15,6 +15,8 @@ from lmray.launcher.preemption import describe_claimant
 from lmray.store.metrics.progress_state import ProgressState
 
 State = Literal["waiting", "running", "stopping", "succeeded", "failed", "stopped", "lost"]
+MODULES_FOLDER = "lmray-py-modules"
+"""The folder of a job's files that holds the `py_modules` which were uploaded with its submission."""
 FINAL_STATES = ("succeeded", "failed", "stopped", "lost")
 Origin = Literal["", "local", "submission", "pipeline", "managed"]
 """What started a job, which decides who resumes it.
@@ -146,12 +148,17 @@ class JobFiles:
     text: str
     """The resolved job file."""
     files: Mapping[str, Path | bytes] = field(default_factory=dict)
-    """Plug-ins and uploaded inputs, by their path in the working directory of a submission."""
+    """Plug-ins, and uploaded inputs and modules, by their path in the working directory of a submission."""
     folder: str = "."
     """The folder where the job's relative paths start, either absolute or within the submission's working directory.
     The paths are not rewritten, because run keys include some of them."""
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
     """The packages and variables that the job's submission asked Ray for, without secrets."""
+
+    def update(self, newer: JobFiles) -> JobFiles:
+        """The files of an endpoint's update, `newer`, with what belongs to the submission and not to its job."""
+        modules = {place: file for place, file in self.files.items() if place.startswith(f"{MODULES_FOLDER}/")}
+        return replace(newer, files={**modules, **newer.files}, runtime_env=self.runtime_env)
 
 
 @dataclass(frozen=True)

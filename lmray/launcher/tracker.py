@@ -97,7 +97,7 @@ class JobTracker:
             elif isinstance(event, Resolved) and self.job_files is None:
                 self.job_files = event.job_files
             elif isinstance(event, Resolved) and event.is_update and self.job_files is not None:
-                self.job_files = replace(event.job_files, runtime_env=self.job_files.runtime_env)
+                self.job_files = self.job_files.update(event.job_files)
             elif isinstance(event, ProgressState) and self._logs_progress:
                 self.log.add_progress(event)
 

@@ -38,6 +38,8 @@ PACKAGE_KEYS = ("pip", "uv", "conda", "py_executable", "image_uri")
 """The fields that say where a job's packages come from."""
 ALLOWED_KEYS = ("pip", "uv", "conda", "image_uri", "env_vars", "config")
 """What a user may give. Ray would apply a `py_executable` to the workers, but not to the entrypoint."""
+UPLOADED_SCHEME = "gcs://"
+"""Starts the URI of what Ray has uploaded to the cluster."""
 SETUP_TIMEOUT_KEY = "setup_timeout_seconds"
 DEFAULT_SETUP_TIMEOUT_S = 600
 """Ray's own."""

@@ -55,6 +55,7 @@ from lmray.launcher.resumption import (
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.on_ray.connection.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
+from lmray.on_ray.jobs.py_modules import restore_modules
 from lmray.on_ray.jobs.queue import RETRIES_KEY
 from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.jobs.submission import ENTRYPOINT, RUN_VARIABLES, Run, index_by_number, list_jobs
@@ -387,6 +388,7 @@ def _make_submission(
 
     own_modules = environment.get("py_modules", [])
     environment |= make_package_environment()
+    restore_modules(folder, environment)
     environment["py_modules"] += own_modules
     environment["working_dir"] = str(folder)
     environment["env_vars"] = variables

@@ -24,7 +24,7 @@ from lmray.launcher.state import Described, Event, Interrupted, Resolved, StopRe
 from lmray.launcher.stop_deadline import StopDeadline
 from lmray.launcher.tracker import JobTracker, report_job
 from lmray.on_ray.jobs.queue import Submission
-from lmray.on_ray.runtime_env import read_own_runtime_env, select_inherited, strip_node_variables
+from lmray.on_ray.runtime_env import UPLOADED_SCHEME, read_own_runtime_env, select_inherited, strip_node_variables
 from lmray.scheduling.queue import HAD_TURN_KEY
 from lmray.store.storage.files import is_process_running
 
@@ -107,9 +107,6 @@ def keep_job_files(tracker: JobTracker, config: str, overrides: Sequence[str]) -
         events = []
 
     for event in events:
-        if isinstance(event, Resolved):
-            runtime_env = read_own_runtime_env()
-            event = Resolved(replace(event.job_files, runtime_env=select_runtime_env(runtime_env)))
         tracker.apply(event)
     raise_if_stopping(tracker)
     return next((event for event in events if isinstance(event, Described)), None)
@@ -124,11 +121,21 @@ def raise_if_stopping(tracker: JobTracker) -> None:
 
 def _resolve_job(config: str, overrides: Sequence[str]) -> list[Event]:
     """The events that describe the job. Empty if the job is invalid, since its driver reports the error."""
-    from lmray.job import load  # only in the subprocess
+    # These are imported only in the subprocess.
+    from lmray.job import load
+    from lmray.on_ray.jobs.py_modules import add_uploaded_modules
 
     events: list[Event] = []
+
+    def report(event: Event) -> None:
+        if isinstance(event, Resolved):
+            runtime_env = read_own_runtime_env()
+            job_files = replace(event.job_files, runtime_env=select_runtime_env(runtime_env))
+            event = Resolved(add_uploaded_modules(job_files, runtime_env))
+        events.append(event)
+
     with suppress(ConfigError):
-        report_job(load(config, *overrides), events.append)
+        report_job(load(config, *overrides), report)
     return events
 
 
@@ -143,8 +150,8 @@ def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     if "config" in inherited:
         selected["config"] = inherited["config"]
 
-    # Modules that Ray has uploaded vanish with the cluster. lmray and the job's plug-ins are restored by other means.
-    remote_modules = [uri for uri in runtime_env.get("py_modules") or () if not uri.startswith("gcs://")]
+    # Modules that Ray has uploaded vanish with the cluster, so they are stored among the job's files.
+    remote_modules = [uri for uri in runtime_env.get("py_modules") or () if not uri.startswith(UPLOADED_SCHEME)]
     if remote_modules:
         selected["py_modules"] = None if _may_hold_secret(remote_modules) else remote_modules
 

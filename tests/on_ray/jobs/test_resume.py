@@ -311,6 +311,12 @@ def test_remote_modules_come_back_and_a_lost_image_is_named(world, capsys):
     assert "image_uri" not in world.submitted[0].env and "image_uri" in capsys.readouterr().err
 
 
+def test_uploaded_modules_are_uploaded_again(world):
+    world.add("a", JobFiles("kind: train", {"lmray-py-modules/helpers/__init__.py": b""}))
+    world.resume_lost()
+    assert [Path(module).name for module in world.submitted[0].env["py_modules"]] == ["lmray", "helpers"]
+
+
 def test_a_successor_that_left_no_job_file_counts_only_if_it_was_stopped_or_succeeded(world):
     for state in ("failed", "stopped", "succeeded"):
         first = world.add(state)
