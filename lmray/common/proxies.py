@@ -1,21 +1,28 @@
-"""Keeps requests to this machine away from the environment's proxy, which would read their keys and their text."""
+"""Recognizes this machine's addresses, and keeps requests to them away from the environment's proxy, which would read
+their keys and their text."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 
-def find_loopback_host(url: str) -> str | None:
-    """The host of `url`, if that is this machine."""
+def is_loopback(host: str) -> bool:
+    """Whether `host`, a name or an address without brackets and port, is reached only from this machine."""
     try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def find_loopback_host(url: str) -> str | None:
+    """The host of `url`, if that is this machine. A client that connects to `0.0.0.0` reaches this machine too."""
+    with suppress(ValueError):  # a name, or an invalid URL, which its client refuses
         host = urlsplit(url).hostname or ""
-        if host == "localhost":
+        if is_loopback(host) or ip_address(host).is_unspecified:
             return host
-        address = ip_address(host)
-    except ValueError:  # a name, or an invalid URL, which its client refuses
-        return None
-    return host if address.is_loopback or address.is_unspecified else None
+    return None
 
 
 def make_direct_mounts(url: str) -> dict[str, None]:

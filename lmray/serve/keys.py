@@ -14,12 +14,12 @@ import hmac
 import re
 import shlex
 from dataclasses import dataclass
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
+from lmray.common.proxies import is_loopback
 from lmray.config import Config, decode, read_document
 from lmray.errors import ConfigError
 
@@ -249,13 +249,6 @@ def format_team_hint(stored: StoredKeysPlan) -> str:
     """How to get at the files and jobs of an endpoint without keys."""
     command = f"{format_create_command(stored)} --training --team {LOCAL_TEAM}"
     return f"run `{command}`; inference then needs a key too. `http.require_api_key: false` opens all routes"
-
-
-def is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def hash_key(key: str) -> str:

@@ -7,12 +7,12 @@ first kind carries a foreign `Origin`, the second a foreign `Host`.
 from __future__ import annotations
 
 import re
-from ipaddress import ip_address
 
 from fastapi.responses import JSONResponse
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from lmray.common.proxies import is_loopback
 from lmray.inference.protocol.failures import error_body
 from lmray.serve.http.auth import Authenticator
 
@@ -43,18 +43,10 @@ class LoopbackGuard:
 def _find_foreign_header(headers: Headers) -> str | None:
     """The header that shows a request to come from another web site, in words."""
     host = ",".join(headers.getlist("host")).lower()
-    if not _is_loopback(host):
+    match = _HOST.fullmatch(host)
+    if match is None or not is_loopback(match["v6"] or match["name"]):
         return f"the `Host` header is {host[:100]!r}"
     for origin in headers.getlist("origin"):
         if origin.lower() not in (f"http://{host}", f"https://{host}"):
             return f"the `Origin` header is {origin[:100]!r}"
     return None
-
-
-def _is_loopback(host: str) -> bool:
-    if (match := _HOST.fullmatch(host)) is None:
-        return False
-    try:
-        return ip_address(match["v6"] or match["name"]).is_loopback
-    except ValueError:
-        return match["name"] == "localhost"
