@@ -17,7 +17,15 @@ from ray import serve as ray_serve
 
 from lmray.common.logs import get_logger
 from lmray.errors import LmrayError
-from lmray.inference.engines.base import EngineConfig, Placement, PoolingInputs, Request, SamplingParams, TokenEvent
+from lmray.inference.engines.base import (
+    Engine,
+    EngineConfig,
+    Placement,
+    PoolingInputs,
+    Request,
+    SamplingParams,
+    TokenEvent,
+)
 from lmray.launcher.supervised import pause_gc
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.on_ray.dashboard.serve_state import ENGINE_LOG_FILE
@@ -62,50 +70,50 @@ class EngineReplica:
         if actor and log_folder is not None:
             os.environ[SERVER_LOG_VARIABLE] = str(log_folder / ENGINE_LOG_FILE.format(actor))
 
+        hide_unassigned_gpus()
+        self._version = plan.source.removeprefix(ARTIFACT_PREFIX)
         report_phase = partial(write_replica_phase, plan.endpoint, actor)
         try:
-            await self._start(plan, config, dtype, num_cpus, num_gpus, report_phase)
+            placement = Placement(num_gpus)
+            followers = None
+            if config.num_nodes > 1:
+                followers = Followers(plan, config, placement, dtype=dtype, num_cpus=num_cpus)
+                placement = followers.placement
+            if needs_torch(config):
+                with pause_gc():
+                    import_module("lmray.inference.engines._native.loading")
+
+            start = partial(
+                start_replica, plan, config, placement, dtype=dtype, num_cpus=num_cpus, report_phase=report_phase
+            )
+            self._live = await self._start_engine(start, plan, followers)
+            if not needs_torch(config):
+                gc.freeze()  # as after the imports above: a full collection would stall every stream
+            await self._live.start()
+            await self._warm_up(plan)
         finally:
             report_phase(None)
 
-    async def _start(
-        self,
-        plan: ServePlan,
-        config: EngineConfig,
-        dtype: str,
-        num_cpus: int,
-        num_gpus: float,
-        report_phase: Callable[[str], None],
-    ) -> None:
-        hide_unassigned_gpus()
-        self._version = plan.source.removeprefix(ARTIFACT_PREFIX)
-        followers = None
-        if config.num_nodes > 1:
-            followers = Followers(plan, config, Placement(num_gpus), dtype=dtype, num_cpus=num_cpus)
-        if needs_torch(config):
-            with pause_gc():
-                import_module("lmray.inference.engines._native.loading")
-
-        placement = Placement(num_gpus) if followers is None else followers.placement
-        start = partial(
-            start_replica, plan, config, placement, dtype=dtype, num_cpus=num_cpus, report_phase=report_phase
-        )
+    async def _start_engine(
+        self, start: Callable[[], Engine], plan: ServePlan, followers: Followers | None
+    ) -> LiveEngine:
+        """Runs `start` in a thread, since Ray Serve may share this event loop. Raises the failure of a follower."""
         if followers is None:
-            self._live = LiveEngine(await asyncio.to_thread(start), plan)  # Ray Serve may share this event loop
-        else:
-            self._follower_failure = asyncio.create_task(followers.wait_for_failure())
-            starting = asyncio.create_task(asyncio.to_thread(start))
-            await asyncio.wait({starting, self._follower_failure}, return_when=asyncio.FIRST_COMPLETED)
-            if not starting.done():  # it would wait for that node until its timeout
-                raise self._follower_failure.result()
-            self._live = LiveEngine(starting.result(), plan, share_adapter=followers.share_adapter)
-        if not needs_torch(config):
-            gc.freeze()  # as after the imports above: a full collection would stall every stream
-        await self._live.start()
+            return LiveEngine(await asyncio.to_thread(start), plan)
+
+        self._follower_failure = asyncio.create_task(followers.wait_for_failure())
+        starting = asyncio.create_task(asyncio.to_thread(start))
+        await asyncio.wait({starting, self._follower_failure}, return_when=asyncio.FIRST_COMPLETED)
+        if not starting.done():  # it would wait for that node until its timeout
+            raise self._follower_failure.result()
+        return LiveEngine(starting.result(), plan, share_adapter=followers.share_adapter)
+
+    async def _warm_up(self, plan: ServePlan) -> None:
+        """Allocates memory, and fails here rather than on a user's request."""
         inputs = plan.pooling and PoolingInputs(((8, 8),), (("a", "a"),) if plan.pooling.task == "rerank" else ())
         warm_up = Request("warm-up", (0,) * (8 if inputs else 1), SamplingParams(max_tokens=1), pooling=inputs)
         async for _ in self._live.stream(warm_up):
-            pass  # warm-up: allocates memory, and fails here rather than on a user's request
+            pass
 
     async def stream(self, request: Request) -> AsyncGenerator[list[TokenEvent] | PendingLoad, None]:
         hold_s = request.first_token_hold_s
