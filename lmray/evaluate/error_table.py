@@ -17,7 +17,7 @@ from lmray.errors import ArtifactError
 from lmray.store.storage.files import keep_if_edited, write_atomic
 from lmray.store.storage.sheets import format_csv
 from lmray.store.upgrade.formats import with_format
-from lmray.store.upgrade.run_files import upgrade_record
+from lmray.store.upgrade.run_files import list_earlier_label_files, upgrade_record
 
 BYTE_ORDER_MARK = "\ufeff"
 """Without it, Excel does not read a CSV file as UTF-8."""
@@ -108,8 +108,8 @@ def save_error_table(table: ErrorTable, folder: Path, label: str) -> str:
 
 
 def list_label_files(label: str) -> list[str]:
-    """The names of the files that a run may have for target `label`, also one of an earlier release."""
-    return [name_sheet(label), name_table_file(label), f"answers-{label}.jsonl", f"answers-{label}.confidences.json"]
+    """The names of the files that a run may have for target `label`."""
+    return [name_sheet(label), name_table_file(label), f"answers-{label}.jsonl", *list_earlier_label_files(label)]
 
 
 def parse_error_table(content: bytes | None, where: str) -> ErrorTable:

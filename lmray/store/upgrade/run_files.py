@@ -26,6 +26,11 @@ def upgrade_list(record: Mapping[str, Any] | Sequence[Any], key: str, where: str
     return list(record)
 
 
+def list_earlier_label_files(label: str) -> list[str]:
+    """The files that only earlier releases wrote for the scored target `label`; see `upgrade_answers`."""
+    return [f"answers-{label}.confidences.json"]
+
+
 def upgrade_progress(
     record: Mapping[str, Any], where: str, *, was_sharded_qlora_on_gpus: Callable[[], bool]
 ) -> dict[str, Any]:
