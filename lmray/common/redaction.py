@@ -5,6 +5,7 @@ stay as they are even if they look like a token. Neither is for users' rows and 
 
 The URL of a data source may have a secret anywhere, so it is replaced by a short form with its host, a digest and its
 file name: `https://host/redacted-0123456789abcdef/rows.jsonl`. `lmray.store.storage.urls` leads back to the whole URL.
+The URL of a server, such as `engine.url`, gets that form too, unless its path has only plain words.
 """
 
 from __future__ import annotations
@@ -66,12 +67,17 @@ _DATA_FILE = re.compile(
     r".+\.(?:jsonl?|ndjson|[ct]sv|parquet|arrow|xlsx|te?xt|md)(?:\.(?:gz|bz2|xz|zst))?", re.IGNORECASE
 )
 _URL_PARTS = re.compile(r"(?P<scheme>[\w+.-]+)://(?P<login>[^/?#]*@)?(?P<host>[^\s/?#]*)(?P<path>[^?#;]*)(?P<rest>.*)")
+SERVER_SECTIONS = ("engine", "server", "rewards")
+"""The fields of a job below which a `url` names a server."""
+_PLAIN_PATH = re.compile(r"(?:/+(?:[a-z]{1,12}|v\d{1,2}(?:alpha|beta)?))*/*")
 # In a text, the row number of `URL:12` and punctuation are no part of the URL. In backticks, it may have spaces.
 _WEB_URL = re.compile(
     r"(?<=`)https?://[^`\n]+(?=`)"
     rf"|https?://[^{_END_OF_URL}]+?(?=(?::\d{{1,9}})?[:;,.')\]}}]{{0,4}}(?:[{_END_OF_URL}]|$))",
     re.IGNORECASE,
 )
+# A server's URL in the text of a job file, or in an override.
+_URL_FIELD = re.compile(rf"(\burl: [\"']?|\.url=)(https?://[^{_END_OF_URL}',}}]+)")
 
 
 def shorten_url(source: str) -> str:
@@ -97,18 +103,28 @@ def shorten_url(source: str) -> str:
     return f"{parts['scheme']}://{parts['host']}/redacted-{digest}/{name}".rstrip("/")
 
 
+def shorten_server_url(url: str) -> str:
+    """Returns the short form of a server's URL if that may hold a secret: a login, a query, or a path other than short
+    lowercase words and versions, such as `/openai/v1`."""
+    parts = _URL_PARTS.fullmatch(url)
+    if parts is None or (_PLAIN_PATH.fullmatch(parts["path"]) and not parts["login"] and not parts["rest"]):
+        return url
+    return shorten_url(url)
+
+
 def shorten_urls(tree: T, found: dict[str, str] | None = None) -> T:
-    """A copy of `tree`, the values of a job, with the short form of each source and of each other URL that has
-    credentials. Texts that only contain a URL stay. `found` gains the whole URLs, by their short forms."""
+    """A copy of `tree`, the values of a job, with the short form of each source, of each server's URL that may hold a
+    secret, and of each other URL that has credentials. Texts that only contain a URL stay. `found` gains the whole
+    URLs, by their short forms."""
 
     def shorten(key: str, text: str) -> str:
         if "://" not in text or key == "storage":  # the store is where the whole URLs are looked up
             return text
         is_url = _URL_PARTS.match(text) is not None and len(text.split()) == 1
-        if not (_is_source_key(key) or (is_url and _redact_text(text) != text)):
-            return text
-
-        short = shorten_url(text)
+        if _is_source_key(key) or (is_url and _redact_text(text) != text):
+            short = shorten_url(text)
+        else:
+            short = _shorten_if_server(key, text)
         if found is not None and short != text:
             found[short] = text
         return short
@@ -127,6 +143,18 @@ def map_texts(tree: T, change: Callable[[str, str], str], key: str = "") -> T:
     if isinstance(tree, tuple):
         return cast(T, tuple(map_texts(item, change, key) for item in tree))
     return cast(T, change(key, tree)) if isinstance(tree, str) else tree
+
+
+def _shorten_if_server(key: str, text: str) -> str:
+    """For a text in a job, where every field `url` names a server."""
+    return shorten_server_url(text) if key.rpartition(".")[2] == "url" else text
+
+
+def _shorten_servers(key: object, value: T) -> T:
+    """For a value in any record. A bare `url` may be an endpoint's own address, which must stay readable."""
+    if any(section in SERVER_SECTIONS for section in str(key).split(".")):
+        return map_texts(value, _shorten_if_server, str(key))
+    return value
 
 
 def _is_source_key(key: object) -> bool:
@@ -150,13 +178,18 @@ def _redact_credentials(text: str) -> str:
     return text
 
 
+def _shorten_in_text(text: str) -> str:
+    text = _URL_FIELD.sub(lambda match: match[1] + shorten_server_url(match[2]), text)
+    return _WEB_URL.sub(_shorten_data_url, text)
+
+
 def _redact_text(text: str) -> str:
-    return _redact_credentials(_WEB_URL.sub(_shorten_data_url, text))
+    return _redact_credentials(_shorten_in_text(text))
 
 
 def redact(text: str, variables: Mapping[str, str] = os.environ) -> str:
     """`text` without the secrets among the environment's `variables`, and without what looks like a credential."""
-    return _redact_secrets(_WEB_URL.sub(_shorten_data_url, text), variables)
+    return _redact_secrets(_shorten_in_text(text), variables)
 
 
 def has_secret(text: str, variables: Mapping[str, str] = os.environ) -> bool:
@@ -178,6 +211,7 @@ def redact_urls(value: T) -> T:
     if isinstance(value, Mapping):
         redacted = {}
         for key, item in value.items():
+            item = _shorten_servers(key, item)
             redacted[redact_urls(key)] = shorten_url(item) if _is_web_source(key, item) else redact_urls(item)
         return cast(T, redacted)
     if isinstance(value, list):
@@ -195,6 +229,7 @@ def redact_settings(value: Any) -> Any:
     if isinstance(value, Mapping):
         redacted = {}
         for key, item in value.items():
+            item = _shorten_servers(key, item)
             if _is_web_source(key, item):
                 redacted[key] = shorten_url(item)
             else:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from lmray.common.redaction import redact_urls
+from lmray.common.redaction import redact_urls, shorten_server_url
 from lmray.components.recipes._pairs import PairRecipe
 from lmray.components.recipes.base import RecipeInput, find_user_text
 from lmray.components.tasks._judge.plan import find_judges, hash_judge, hide_credentials, plan_judge
@@ -104,8 +104,8 @@ class TeacherPrompts(LazySequence[PromptRow]):
             held_out=len(self.held_out),
             skipped={reason: len(places) for reason, places in self.skipped.items()},
             skipped_lines=describe_skipped(self.skipped),
-            remote_teacher=hide_credentials(url) if (url := getattr(job.engine, "url", None)) else None,
-            remote_rewards=[hide_credentials(url) for url in urls if url],
+            remote_teacher=_show_url(url) if (url := getattr(job.engine, "url", None)) else None,
+            remote_rewards=[_show_url(url) for url in urls if url],
             judges=[
                 plan_judge(judge, storage=job.storage, dtype=resolve_dtype("auto", "cpu")[0]).summary
                 for judge in judges
@@ -179,3 +179,7 @@ def _check_rewards(job: SynthesizeJob) -> None:
             found = f"`{reward.name}` compares with an expected answer, which a new row does not have"
             hint = "use a reward that judges the completion itself, such as `regex`, `model` or `judge` with a rubric"
             raise ConfigError(f"filters.rewards.{index}", found, hint=hint)
+
+
+def _show_url(url: str) -> str:
+    return shorten_server_url(hide_credentials(url))

@@ -9,7 +9,15 @@ import re
 import pytest
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import has_secret, redact, redact_job_urls, redact_urls, shorten_url, shorten_urls
+from lmray.common.redaction import (
+    has_secret,
+    redact,
+    redact_job_urls,
+    redact_settings,
+    redact_urls,
+    shorten_url,
+    shorten_urls,
+)
 from lmray.data.readers.encodings import COMPRESSION_SUFFIXES
 from lmray.data.readers.files import SUFFIXES
 from lmray.errors import ConfigError, RemoteError
@@ -132,3 +140,22 @@ def test_name_of_a_validation_source_with_a_space_has_no_secret():
     data = {"train": "rows.csv", "eval": {"sources": ["https://host/hunter2/my rows.csv?share=hunter2"]}}
     [name] = list_validation_sources(TrainJob.model_validate({"name": "a", "model": "m", "data": data}))
     assert "hunter2" not in name and name.endswith("/my rows.csv")
+
+
+@pytest.mark.parametrize("tail", ["/Zx81-hunter2/v1", "/hunter2", "/v1?ticket=hunter2"])
+def test_a_secret_anywhere_in_a_servers_url_is_hidden(tail):
+    url = f"https://host:8443{tail}"
+    job = {"engine": {"url": url}, "method": {"rewards": [{"url": url}]}, "evaluate.engine.url": url}
+    found = {}
+    stored = shorten_urls(job, found)
+    assert found == {stored["engine"]["url"]: url} and shorten_urls(stored) == stored
+
+    texts = [f"engine:\n  url: {url}\n", f"lmray run job.yaml engine.url={url}"]
+    for shown in (stored, redact_urls(job), redact_settings(job), *map(redact_urls, texts), *map(redact, texts)):
+        assert "hunter2" not in str(shown) and "https://host:8443/" in str(shown)
+
+
+def test_plain_server_urls_and_an_endpoints_own_address_stay():
+    job = {"engine": {"url": "http://host:8000"}, "server": {"url": "https://host/v1beta/openai/"}}
+    assert shorten_urls(job) == redact_urls(job) == job
+    assert redact_urls({"url": "http://host/team-2"}) == {"url": "http://host/team-2"}
