@@ -10,6 +10,7 @@ from pathlib import Path
 from safetensors import safe_open
 from safetensors.torch import load_file
 
+from lmray.common.folders import make_folder
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.importing.folder import FolderContent
@@ -36,7 +37,7 @@ def unwrap_adapter(folder: Path, content: FolderContent) -> Path:
 
     def write(target: Path) -> None:
         for name in set(content.files) - {WEIGHTS}:
-            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            make_folder((target / name).parent)
             shutil.copyfile(folder / name, target / name)
         save_tensors({names[name]: tensor for name, tensor in load_file(folder / WEIGHTS).items()}, target / WEIGHTS)
         config = (folder / CONFIG).read_text(encoding="utf-8")  # it may list its target modules by their full names

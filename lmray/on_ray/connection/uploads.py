@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path, PurePath
 from typing import Any
 
+from lmray.common.folders import make_folder
 from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.config.plugins import Plugin
@@ -50,7 +51,7 @@ def _list_uploaded_files(plugin: Plugin) -> dict[PurePath, Path]:
 
 def _stage(sources: dict[PurePath, Path], metadata: dict[str, str], folder: Path) -> None:
     for place in (*sources, *metadata):
-        (folder / place).parent.mkdir(parents=True, exist_ok=True)
+        make_folder((folder / place).parent)
     for place, file in sources.items():
         shutil.copyfile(file, folder / place)
     for place, text in metadata.items():
