@@ -8,11 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from lmray.launcher.job_files import restore_job_files
+from lmray.launcher.listing import find_stored_job
 from lmray.launcher.state import JobFiles
 from lmray.on_ray.connection.environment import make_package_environment
-from lmray.on_ray.jobs import py_modules
+from lmray.on_ray.jobs import py_modules, submission
 from lmray.on_ray.jobs.py_modules import add_uploaded_modules, restore_modules
+from lmray.on_ray.jobs.resume import resume_job
 from lmray.store.storage.files import write_atomic
+from lmray.store.storage.store import open_store
+from lmray.testing.jobs import tiny_job
 
 UPLOADS = {
     "gcs://_ray_pkg_a.zip": ["lmray/__init__.py"],
@@ -60,3 +65,22 @@ def test_modules_that_cannot_be_stored_are_marked_as_lost(runtime_env, monkeypat
     assert add_uploaded_modules(OWN, {"py_modules": ["gcs://_ray_pkg_missing.zip"]}) == lost
     monkeypatch.setattr(py_modules, "MAX_MODULES_BYTES", 10)
     assert add_uploaded_modules(OWN, runtime_env) == lost
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_token_of_other_tests")
+def test_a_resumed_job_has_its_modules_on_a_cluster(head, token, tiny_model, tmp_path, monkeypatch):
+    write_atomic(tmp_path / "helpers" / "__init__.py", "WORD = 1")
+    environment = make_package_environment()
+    environment["py_modules"].append(str(tmp_path / "helpers"))
+    monkeypatch.setattr("lmray.on_ray.connection.uploads.make_package_environment", lambda: environment)
+    store = open_store(str(tmp_path / "store"))
+    job = tiny_job(tiny_model, tmp_path / "missing.jsonl", store.location, resources__cpus_per_worker=1)
+    first = submission.submit(job, address=head.url)
+    assert first.wait() == "failed"
+
+    # The second job can store only what Ray has put on its path.
+    second = resume_job(first.id, store, head.url)
+    assert second.wait() == "failed" and "missing.jsonl" in second.logs()
+    restored = restore_job_files(store, find_stored_job(store, second.id), tmp_path / "restored")
+    assert list(restored.files) == ["lmray-py-modules/helpers/__init__.py"]
