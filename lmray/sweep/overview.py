@@ -10,6 +10,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from lmray.common.folders import make_folder
 from lmray.errors import DataError
 from lmray.evaluate.scores import SCORES_FILE
 from lmray.job import SweepJob
@@ -98,7 +99,7 @@ class SweepFollower:
         def download(path: str) -> None:
             folder, _, name = path.rpartition("/")
             if name == RunFolder.EVENTS:
-                (self._folder / folder).mkdir(parents=True, exist_ok=True)
+                make_folder(self._folder / folder)
                 (self._folder / path).write_bytes(read_event_log(self._store, f"{self._prefix}/{folder}"))
             else:
                 self._store.fetch(f"{self._prefix}/{path}", self._folder / path)

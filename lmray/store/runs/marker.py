@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from lmray.common.folders import make_folder
 from lmray.errors import UnsharedStoreError
 from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.store.runs.storage import RunStorage
@@ -120,7 +121,7 @@ def write_marker(storage: RunStorage, name: str) -> StoreMarker:
     if not storage.is_shared:
         return StoreMarker(storage.location, platform.node(), None)
     path = storage.folder / f"{MARKER_PREFIX}{name}"
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(path.parent)
     if not path.exists():  # it may be a colleague's
         path.touch()
     return StoreMarker(storage.location, platform.node(), path.name)

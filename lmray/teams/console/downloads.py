@@ -13,6 +13,7 @@ from typing import Any
 from fastapi import Request
 from fastapi.responses import Response, StreamingResponse
 
+from lmray.common.folders import make_folder
 from lmray.common.logs import get_logger
 from lmray.config.endpoint import HttpLimits
 from lmray.config.places import cache_root
@@ -130,7 +131,7 @@ def _set_base_name(adapter: Path, name: str) -> None:
 
 
 def _make_scratch() -> tempfile.TemporaryDirectory[str]:
-    cache_root().mkdir(parents=True, exist_ok=True)
+    make_folder(cache_root())
     return tempfile.TemporaryDirectory(prefix=".download-", dir=cache_root())
 
 

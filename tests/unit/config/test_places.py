@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import lmray
 from lmray.config.places import cache_root, store_place, store_root
 from lmray.launcher.records import open_record_store
 from lmray.store.storage.cache_use import mark_in_use
@@ -77,3 +78,11 @@ def test_any_first_write_creates_a_private_folder(home, monkeypatch, get_root, w
     monkeypatch.setenv("HOME", str(home / "link"))
     write(get_root() / "a" / "b")
     assert stat.S_IMODE(get_root().stat().st_mode) == 0o700
+
+
+def test_no_writer_to_the_store_or_cache_creates_parents_itself():
+    package = Path(lmray.__file__).parent
+    for path in package.rglob("*.py"):
+        text = path.read_text(encoding="utf-8")
+        if path.is_relative_to(package / "store") or "cache_root()" in text or "store.root" in text:
+            assert "parents=True" not in text, f"{path} must call `make_folder`, which keeps the defaults private"

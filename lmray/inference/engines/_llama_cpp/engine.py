@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from lmray.common.folders import make_folder
 from lmray.config.places import cache_root
 from lmray.errors import LmrayError, RemoteError
 from lmray.inference.engines._llama_cpp.completions import PATH, Completion
@@ -66,7 +67,7 @@ class LlamaCppEngine(StreamingEngine[Path]):
         super().__init__("llama_cpp", capabilities)
         self._settings = settings
         self._folder = cache_root() / "gguf-adapters"
-        self._folder.mkdir(parents=True, exist_ok=True)
+        make_folder(self._folder)
         remove_abandoned(self._folder)
         self._files: list[Path] = []
         self._slots = SlotScheduler(capabilities.max_batch_size, self._switch_server)

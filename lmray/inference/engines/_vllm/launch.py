@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import psutil
 import torch
 
+from lmray.common.folders import make_folder
 from lmray.config.places import cache_root
 from lmray.errors import ConfigError
 from lmray.inference.engines._footprint import count_cache_bytes, count_stored_bytes
@@ -320,7 +321,7 @@ def _create_folders(folders: Mapping[str, Path]) -> dict[str, str]:
     variables = {}
     for name, folder in folders.items():
         with suppress(OSError):
-            folder.mkdir(parents=True, exist_ok=True)
+            make_folder(folder)
         if os.access(folder, os.W_OK):
             variables[name] = str(folder.absolute())
     return variables
