@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import redact_urls, shorten_urls
+from lmray.common.redaction import redact_urls, shorten_server_url, shorten_urls
 from lmray.components.recipes._pairs import SCHEMA as PAIR_SCHEMA
 from lmray.components.recipes._pairs import PairRecipe
 from lmray.components.tasks._judge.chat import read_server_address
@@ -357,7 +357,8 @@ def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePla
     read_server_address(job.server, "teacher")
     fields = _identity_fields(job) | {f"server.{name}": value for name, value in dump_for_run_key(job.server).items()}
     source = f"{job.model.source} at {job.server.base_url}"
-    model = ModelFacts(source=source, digest=sha256_json(source))
+    shown = f"{job.model.source} at {shorten_server_url(job.server.base_url)}"
+    model = ModelFacts(source=shown, digest=sha256_json(source))
     data = DataFacts(
         digest=prompts.digest,
         rows=len(prompts),

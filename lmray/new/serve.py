@@ -6,6 +6,7 @@ import unicodedata
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
+from lmray.common.proxies import is_loopback
 from lmray.config import Document
 from lmray.config.endpoint import Http
 from lmray.config.writer import Scaffold, to_inline_yaml
@@ -17,7 +18,6 @@ from lmray.models.saved import SavedBase, SavedModel
 from lmray.serve.access import check_port
 from lmray.serve.first_promotion import describe_failed_gate, is_unused_stage
 from lmray.serve.key_store import list_key_stores
-from lmray.serve.keys import is_loopback
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.serve.unmerged import find_reason_to_merge
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts

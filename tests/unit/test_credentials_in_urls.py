@@ -91,6 +91,11 @@ def server(tmp_path_factory):
         authenticate(request)
         return {"rewards": list(range(len((await request.json())["answers"])))}
 
+    @app.post(f"/gate/{MARKER}/v1/chat/completions")
+    async def chat():
+        return {"choices": [{"message": {"role": "assistant", "content": "Score: 4"}, "finish_reason": "stop"}]}
+
+    app.mount(f"/gate/{MARKER}", model.app())
     with listening(app) as url:
         yield Server(url.replace("://", f"://me:{MARKER}@"), model)
 
@@ -295,6 +300,32 @@ def test_synthesis(tiny_model, tmp_path, server, find_leaks):
 
     assert find_leaks() == []
     assert {row["messages"][-1]["content"] for row in read_rows(result)} == {USERS_URL}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("section", ["engine", "server"])
+def test_a_judge_with_a_secret_in_its_path(training, tiny_model, server, find_leaks, section):
+    server.model.reply = lambda prompt: "Score: 4"
+    url = f"http://{server.url.partition('@')[2]}/gate/{MARKER}/v1"
+    judge = {"name": "judge", "model": "big", "server": {"url": url}}
+    if section == "engine":
+        judge = {"name": "judge", "model": str(tiny_model), "engine": server.make_engine() | {"url": url}}
+
+    assert run_tracked(training(evaluate={"tasks": [judge], "max_new_tokens": 2})).status == "succeeded"
+    assert find_leaks() == []
+
+
+@pytest.mark.slow
+def test_synthesis_with_a_secret_in_its_engines_path(tiny_model, tmp_path, server, find_leaks):
+    replies = iter(["a new question", "say red"])
+    server.model.reply = lambda prompt: next(replies, "another question")
+    sections = {
+        "data": {"train": [{"source": server.sign("rows.jsonl")}], "eval": {"split": 0.25, "by": "topic"}},
+        "recipe": {"name": "paraphrase", "max_prompts": 2},
+    }
+    url = f"http://{server.url.partition('@')[2]}/gate/{MARKER}"
+    assert run_tracked(make_job(tiny_model, tmp_path / "store", url, sections)).status == "succeeded"
+    assert find_leaks() == []
 
 
 def test_pipeline_with_batch_inference_and_a_failed_step(training, tiny_model, tmp_path, server, find_leaks):

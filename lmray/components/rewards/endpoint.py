@@ -14,6 +14,7 @@ import httpx
 from pydantic import Field, field_validator
 
 from lmray.common.proxies import make_direct_mounts
+from lmray.common.redaction import shorten_server_url
 from lmray.components.rewards.base import Reward, RewardFn, RewardInput, score_in_batches
 from lmray.config import HoldsPath
 from lmray.errors import RemoteError
@@ -67,16 +68,17 @@ class Endpoint(Reward):
             }
             for item in completions
         ]
-        response = _send_with_retry(lambda: client.post(self.url, json={"answers": payload}), self.url)
+        where = shorten_server_url(self.url)
+        response = _send_with_retry(lambda: client.post(self.url, json={"answers": payload}), where)
         if response.status_code != 200:
-            raise RemoteError(self.url, f"HTTP {response.status_code}: {response.text[:200]}")
+            raise RemoteError(where, f"HTTP {response.status_code}: {response.text[:200]}")
         try:
             rewards = [float(value) for value in response.json()["rewards"]]
         except (ValueError, KeyError, TypeError):
             rewards = []
         if len(rewards) != len(completions) or not all(map(math.isfinite, rewards)):
             problem = f"invalid response {response.text[:200]!r}"
-            raise RemoteError(self.url, problem, allowed=f'{{"rewards": [...]}} with {len(completions)} finite numbers')
+            raise RemoteError(where, problem, allowed=f'{{"rewards": [...]}} with {len(completions)} finite numbers')
         return rewards
 
 

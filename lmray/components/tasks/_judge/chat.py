@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from email.utils import mktime_tz, parsedate_tz
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import list_header_secrets
+from lmray.common.redaction import list_header_secrets, shorten_server_url
 from lmray.components.tasks._judge.config import ChatServer, JudgeConfig
 from lmray.components.tasks._judge.prompts import escape_control_tokens
 from lmray.components.tasks._judge.providers import (
@@ -91,7 +91,7 @@ class ChatClient:
     def __init__(self, server: ChatServer, role: str, api_key: str | None = None):
         address = read_server_address(server, role, api_key)
         self._server = server
-        self._url = server.base_url
+        self._url = shorten_server_url(server.base_url)  # for messages
         self._where = f"{role} at {self._url}"
         self._client = ServerClient(address)
         self._rejected = set[str]()

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from lmray.common.redaction import shorten_server_url
 from lmray.common.units import human_bytes
 from lmray.components.tasks._judge.chat import read_server_address
 from lmray.components.tasks._judge.config import JudgeConfig
@@ -48,7 +49,7 @@ def name_judge(config: JudgeConfig) -> str:
     """The model, by its name on the server and with the server's address if it is remote."""
     if config.url is None:
         return config.model
-    return f"{getattr(config.engine, 'model', config.model)} at {hide_credentials(config.url)}"
+    return f"{getattr(config.engine, 'model', config.model)} at {shorten_server_url(hide_credentials(config.url))}"
 
 
 def hide_credentials(url: str) -> str:
@@ -58,7 +59,7 @@ def hide_credentials(url: str) -> str:
 def hash_judge(config: JudgeConfig, storage: str | None) -> str:
     """Digest of a local judge's weights. A remote one is known only by name and address."""
     if config.url is not None:
-        return sha256_json(name_judge(config))
+        return sha256_json(f"{getattr(config.engine, 'model', config.model)} at {hide_credentials(config.url)}")
     return find_judge_model(config, storage).resolved.digest
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lmray.common.redaction import redact_urls
+from lmray.common.redaction import shorten_server_url
 from lmray.errors import ArtifactError, DataError
 from lmray.inference.engines._images import ImageTokens
 from lmray.inference.engines._remote.adapters import check_applied, check_named, list_adapted_modules
@@ -289,7 +289,7 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
         self._stats_read_s = time.monotonic()
         self._refresh_metrics()
         stats = super().stats()
-        stats["forward"] = f"{self._remote.name}: {self._remote.base} at {redact_urls(self._url)}"
+        stats["forward"] = f"{self._remote.name}: {self._remote.base} at {shorten_server_url(self._url)}"
         if self._metrics:
             stats["server"] = self._metrics
         if "kv_cache_fraction" in self._metrics:

@@ -28,6 +28,7 @@ import httpx
 import pydantic_core
 
 from lmray.common.proxies import find_loopback_host, make_direct_mounts
+from lmray.common.redaction import REDACTED, shorten_server_url
 from lmray.errors import (
     ArtifactError,
     CapacityError,
@@ -338,6 +339,7 @@ def translate_error(error: Exception, url: str) -> LmrayError:
     """Translate the exception of an HTTP call into an lmray error."""
     if isinstance(error, LmrayError):
         return error
+    url = shorten_server_url(url)
     if isinstance(
         error, httpx.InvalidURL | httpx.UnsupportedProtocol | aiohttp.InvalidURL | aiohttp.NonHttpUrlClientError
     ):
@@ -354,6 +356,9 @@ def translate_error(error: Exception, url: str) -> LmrayError:
 def translate_status(status: int, content: bytes, url: str) -> LmrayError:
     """Translate an HTTP error response into an lmray error."""
     message = _parse_message(content)
+    shown = shorten_server_url(url)
+    if shown != url and (path := urlsplit(url).path.strip("/")):  # a proxy's error may quote the path
+        message = message.replace(path, REDACTED)
     match status:
         case 400 | 413 | 422 if _CONTEXT_LENGTH.search(content):
             hint = "shorten the prompt, or ask for fewer tokens"
@@ -361,12 +366,12 @@ def translate_status(status: int, content: bytes, url: str) -> LmrayError:
         case 400 | 413 | 422:
             return DataError(SERVER, f"rejected the request: {message}")
         case 401 | 403:
-            return RemoteError(url, f"HTTP {status}: {message}", hint="set `engine.api_key_file`")
+            return RemoteError(shown, f"HTTP {status}: {message}", hint="set `engine.api_key_file`")
         case 404:
             return ArtifactError(SERVER, f"did not find the requested resource: {message}")
         case 429 | 503:
             return CapacityError(SERVER, f"is overloaded: {message}", hint="retry in a moment")
-    return RemoteError(url, f"HTTP {status}: {message}")
+    return RemoteError(shown, f"HTTP {status}: {message}")
 
 
 def _get_choice(response: dict[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from lmray.common.redaction import shorten_server_url
 from lmray.errors import ConfigError, did_you_mean
 from lmray.inference.engines._remote.completions import TextCodec, TokenIdCodec, supports_piecewise_tokenization
 from lmray.inference.engines._remote.engine import RemoteEngine, RemoteModel, RemoteSettings
@@ -57,7 +58,8 @@ class OpenaiLaunch:
         address = ServerAddress(url, read_api_key(engine.api_key_file), engine.connect_timeout_s, engine.read_timeout_s)
         if engine.model not in (served := fetch_models(address)):
             hint = did_you_mean(engine.model, served)
-            raise ConfigError("engine.model", f"{url} has no `{engine.model}`", allowed=", ".join(served), hint=hint)
+            found = f"{shorten_server_url(url)} has no `{engine.model}`"
+            raise ConfigError("engine.model", found, allowed=", ".join(served), hint=hint)
         if engine.tokens == "text" and (tokenizer is None or not supports_piecewise_tokenization(tokenizer)):
             problem = "the model's tokenizer changes text that is tokenized piece by piece"
             raise ConfigError("engine.tokens", problem, allowed="ids")

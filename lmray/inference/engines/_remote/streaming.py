@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from lmray.common.redaction import shorten_server_url
 from lmray.errors import LmrayError, RemoteError
 from lmray.inference.engines._remote.server import translate_error
 from lmray.inference.engines.base import (
@@ -87,7 +88,7 @@ class StreamingEngine(ABC, Generic[A]):
             while not finished:
                 output = await stream.get()
                 if output is None:
-                    raise RemoteError(self._url, "the response ended prematurely")
+                    raise RemoteError(shorten_server_url(self._url), "the response ended prematurely")
                 if isinstance(output, LmrayError):
                     raise output
                 finished = output.finish_reason is not None
