@@ -89,11 +89,19 @@ class LocalModel:
         return [mapping for document in documents if (mapping := decode(PromptSource, document).mapping)]
 
     def generate(
-        self, items: Sequence[object], *, max_tokens: int | None, temperature: float, seed: int | None, batch_size: int
+        self,
+        items: Sequence[object],
+        *,
+        max_tokens: int | None,
+        temperature: float | None,
+        seed: int | None,
+        batch_size: int,
     ) -> list[str]:
         """A given `max_tokens` must fit behind every prompt. The default ends where the context does."""
         call = self._opened.saved.call
         limit = choose_max_tokens(call and call.max_answer_tokens) if max_tokens is None else max_tokens
+        if temperature is None:
+            temperature = call.scored_temperature if call else 0.0
         sampling = SamplingParams(max_tokens=limit, temperature=temperature, seed=seed)
         dataset = self._read_prompts(items)
         prompts = [row.prompt.with_system_message(self._system_message) for row in dataset]

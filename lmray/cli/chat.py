@@ -52,6 +52,10 @@ MaxTokens = Annotated[
         "answer that it was trained on, and at least 256.",
     ),
 ]
+Temperature = Annotated[
+    float | None,
+    typer.Option(min=0.0, max=2.0, help="Sampling temperature; 0 is greedy. Default: a trained version's, or else 0."),
+]
 ImageFiles = Annotated[
     list[Path] | None, typer.Option(metavar="FILE", help="An image for the first message; may be repeated.")
 ]
@@ -64,7 +68,7 @@ def chat(
     api_key_file: KeyFile = None,
     system: Annotated[str, typer.Option(help="System message. Default: the one that the model records.")] = "",
     max_tokens: MaxTokens = None,
-    temperature: Annotated[float, typer.Option(min=0.0, max=2.0, help="Sampling temperature; 0 is greedy.")] = 0.0,
+    temperature: Temperature = None,
     as_json: AsJson = False,
     image: ImageFiles = None,
     trust_remote_code: TrustRemoteCode = False,

@@ -44,13 +44,20 @@ class ChatBackend:
 def connect_endpoint(url: str, model: str | None, key_file: Path | None, **sampling: Any) -> ChatBackend:
     """Backend for an OpenAI-compatible endpoint. `sampling`: `max_tokens`, `temperature`. Raises ConfigError for an
     unreadable API key, and what `_choose_model` raises if no model is given."""
-    from lmray.serve.client import describe_models, list_models, stream_chat_events
+    from lmray.serve.client import describe_models, has_recorded_call, list_models, stream_chat_events
 
     key = _read_key(key_file)
     model = model or _choose_model(url, describe_models(url, api_key=key))
     print_stderr(f"{url}: {model}")
-    names = partial(list_models, url, api_key=key)
-    return ChatBackend(model, names, partial(stream_chat_events, url, api_key=key, **sampling))
+
+    def stream(name: str, messages: Messages) -> Generator[ChatDelta, None, None]:
+        temperature = sampling["temperature"]
+        if temperature is None and not has_recorded_call(url, name, api_key=key):
+            temperature = 0.0
+        max_tokens = sampling["max_tokens"]
+        yield from stream_chat_events(url, name, messages, api_key=key, max_tokens=max_tokens, temperature=temperature)
+
+    return ChatBackend(model, partial(list_models, url, api_key=key), stream)
 
 
 def _choose_model(url: str, cards: Mapping[str, Mapping[str, Any]]) -> str:
@@ -221,6 +228,8 @@ class _LocalBackend:
         version = self.versions[name]
         if body["max_tokens"] is None:
             body["max_tokens"] = choose_max_tokens(version.call and version.call.max_answer_tokens)
+        if body["temperature"] is None:
+            body["temperature"] = version.call.scored_temperature if version.call else 0.0
         filled = self.defaults.fill_sampling(parse_request(ChatRequest, body), version)
         prompting = self.defaults.choose_prompting(version)
         chat = ChatFormat(filled, version.tokenizer, separate_reasoning=True, prompting=prompting)

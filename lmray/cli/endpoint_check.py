@@ -122,7 +122,7 @@ def _format_result(result: EndpointCheck) -> str:
     rows.append(["same answers", "-", *(call.num_same for call in calls)])
     sections.append(format_table(("metric", "report", *comparison.calls), rows))
 
-    differences = comparison.calls[comparison.judged_call].differences
+    differences = comparison.calls["app"].differences
     for one in differences[:MAX_SHOWN_ROWS]:
         # Long answers often part late, so both are shown from shortly before that place.
         shared = os.path.commonprefix([one.report, one.endpoint])  # noqa: RUF071  # these are no paths
@@ -150,11 +150,13 @@ def _shorten(text: str, start: int = 0) -> str:
 
 
 def _describe_verdict(comparison: AnswerComparison) -> str:
-    judged = comparison.calls[comparison.judged_call]
+    judged = comparison.calls["app"]
     metric = comparison.metric
     differ = f"{len(judged.differences)} of {comparison.num_rows} answers differ"
     scores = f"{metric} is {judged.metrics[metric]:.4f} against {comparison.report[metric]:.4f}"
     tolerance = f"{comparison.tolerance * 100:g} %"
+    if comparison.noise is not None:
+        tolerance += f" and the sampling noise of {comparison.noise:.4f}"
     match comparison.verdict:
         case "same" if judged.num_continued:
             return "passed: the endpoint gives the report's answers, and continues those that the scoring cut off"

@@ -127,7 +127,7 @@ class Http(Config):
     separate_reasoning: bool = True
     """Return a model's reasoning as `reasoning_content`, apart from `content`. False: both are in `content`."""
     generation_config: GenerationConfigUse = "auto"
-    """The defaults of sampling parameters that a request omits. `auto`: greedy decoding for a version that records it,
+    """The defaults of sampling parameters that a request omits. `auto`: the decoding that a version records, or
     else those in the base model's `generation_config.json`. `ignore`: OpenAI's, such as a `temperature` of 1."""
     limits: HttpLimits = HttpLimits()
     """Size limits and timeouts of each request."""

@@ -20,7 +20,7 @@ class SamplingArgs(Config):
     """Maximum tokens per completion; `engine.max_length` may end it earlier. Unless it is written, the plan raises it
     to twice the longest reference or trained answer."""
     temperature: Annotated[float, Field(ge=0.0, le=2.0)] = 0.0
-    """0: greedy decoding."""
+    """0: greedy decoding. Unless it is written, a trained version is sampled as it was scored."""
     top_p: Annotated[float, Field(gt=0.0, le=1.0)] = 1.0
     """Nucleus sampling: samples from the likeliest tokens whose probabilities add up to this. 1: no limit."""
     top_k: Annotated[int, Field(ge=0)] = 0

@@ -127,7 +127,7 @@ def generate_completions(
     engine: EngineFn | None = None,
     on_cut_off: Callable[[list[bool]], None] = lambda are_cut_off: None,
 ) -> list[str]:
-    """Greedy completions for `examples`. `shots` are few-shot examples; `adapter` is an attached adapter's handle, or
+    """Completions for `examples`. `shots` are few-shot examples; `adapter` is an attached adapter's handle, or
     None for the base model; `progress` receives the number of finished completions. With an `engine`, `model` needs no
     weights. `on_cut_off` receives whether each completion ended at the token limit, or at the end of the context."""
     few_shot = [message for shot in shots for message in shot.messages]
@@ -144,6 +144,7 @@ def generate_completions(
                 images=[images[row] for row in rows],
                 stop_token_ids=get_stop_token_ids(model, tokenizer),  # type: ignore[arg-type]
                 max_new_tokens=args.max_new_tokens,
+                temperature=args.temperature,
                 batch_size=args.batch_size,
                 threads=threads,
                 adapter=adapter,

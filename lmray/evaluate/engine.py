@@ -57,16 +57,17 @@ class EngineRunner:
         images: Sequence[Sequence[Image]],
         max_new_tokens: int,
         progress: Callable[[int], None],
+        temperature: float = 0.0,
         **_: object,
     ) -> list[list[int]]:
-        """An `EngineFn`: greedy completions."""
+        """An `EngineFn`."""
         check_engine_length(self._config, max(map(len, prompts)), max_new_tokens)
 
         def read(_: int, events: Sequence[TokenEvent]) -> list[int]:
             return [event.token_id for event in events if event.token_id is not None]
 
-        inputs = zip(prompts, images, strict=True)
-        return self._submit_all(inputs, SamplingParams(max_tokens=max_new_tokens), read, progress)
+        samplings = (SamplingParams.for_scoring(prompt, max_new_tokens, temperature) for prompt in prompts)
+        return self._submit_all(zip(prompts, samplings, images, strict=True), read, progress)
 
     def compute_losses(
         self, _model: object, rows: Sequence[PackedSequence], *, progress: Callable[[int], None], **_: object
@@ -80,8 +81,8 @@ class EngineRunner:
         def report(num_done: int) -> None:
             progress(num_done * len(rows) // len(examples))
 
-        inputs = ((example.input_ids.tolist(), example.images) for example in examples)
-        return self._submit_all(inputs, SCORING, read, report)
+        inputs = ((example.input_ids.tolist(), SCORING, example.images) for example in examples)
+        return self._submit_all(inputs, read, report)
 
     def read_next_logprobs(
         self,
@@ -103,7 +104,7 @@ class EngineRunner:
             return [by_token[token_id] for token_id in token_ids]
 
         sampling = SamplingParams(max_tokens=1, logprob_token_ids=tuple(token_ids))
-        return self._submit_all(((prompt, ()) for prompt in prompts), sampling, read, progress)
+        return self._submit_all(((prompt, sampling, ()) for prompt in prompts), read, progress)
 
     def run_workload(self, workload: Workload[T], *, poll: Callable[[], None], **_: object) -> T:
         """A `WorkloadFn`."""
@@ -138,8 +139,7 @@ class EngineRunner:
 
     def _submit_all(
         self,
-        inputs: Iterable[tuple[Sequence[int], Sequence[Image]]],
-        sampling: SamplingParams,
+        inputs: Iterable[tuple[Sequence[int], SamplingParams, Sequence[Image]]],
         read: Callable[[int, Sequence[TokenEvent]], T],
         progress: Callable[[int], None],
     ) -> list[T]:
@@ -150,7 +150,7 @@ class EngineRunner:
         results: dict[int, T] = {}
 
         async def submit_remaining() -> None:
-            for index, (ids, images) in remaining:
+            for index, (ids, sampling, images) in remaining:
                 request = Request(str(index), tuple(ids), sampling, handle, images=tuple(images))
                 async with aclosing(engine.submit(request)) as events:
                     results[index] = read(index, [event async for event in events])
@@ -180,7 +180,7 @@ def generate_on_engine(
     threads: int,
     **options: Any,
 ) -> list[list[int]]:
-    """Starts the engine on the model that `load` returns, decodes greedily with the adapter in `adapter_folder`, if
+    """Starts the engine on the model that `load` returns, generates with the adapter in `adapter_folder`, if
     there is one, and stops the engine. Raises the engine's errors. With its first three arguments bound, it is an
     `EngineFn`."""
     with _open_runner(config, load, adapter_folder, stop_token_ids=stop_token_ids, threads=threads) as runner:

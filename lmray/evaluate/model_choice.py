@@ -20,7 +20,7 @@ from lmray.data.tokenization.cache import tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.errors import DataError
 from lmray.evaluate.lengths import LIMIT_MULTIPLE, Lengths, count_room, suggest_limit
-from lmray.job import EvaluateJob
+from lmray.job import EvaluateArgs, EvaluateJob
 from lmray.job.choices import record_choices
 from lmray.job.stored import has_key
 from lmray.models.call import ModelCall, supply_system_message
@@ -42,6 +42,16 @@ def list_calls(
     """The call of each target that records one. All mappings are keyed by label."""
     calls = {label: ModelCall.from_folder((adapters[label] or model).folder) for label, model in models.items()}
     return {label: call for label, call in calls.items() if call is not None}
+
+
+def use_recorded_decoding(args: EvaluateArgs, label: str, folder: Path) -> EvaluateArgs:
+    """`args` for the target `label`, whose adapter or model is in `folder`. A version is scored as it is served, so its
+    decoding is a part of what is compared, like its chat template."""
+    call = ModelCall.from_folder(folder)
+    if call is None or call.scored_temperature == args.temperature:
+        return args
+    logger.info(f"`{label}` is scored as it is served, at temperature {call.scored_temperature:g}")
+    return args.model_copy(update={"temperature": call.scored_temperature})
 
 
 def list_thinking_models(

@@ -1,14 +1,15 @@
 """Compares the answers of an endpoint with the answers that a report has scored.
 
-The rows are sent as an app sends them. While answers differ, they are sent again with more of the report's call, which
-tells the endpoint's defaults from its engine and weights.
+The rows are sent as an app sends them. That ordinary call is judged. If answers differ, the rows are sent again with
+the report's whole call, which tells the endpoint's defaults from its engine and weights.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from statistics import fmean
+from dataclasses import dataclass, replace
+from statistics import fmean, stdev
 from typing import Literal
 
 from lmray.components.tasks._judge.chat import ChatReply
@@ -25,9 +26,9 @@ from lmray.inference.protocol.tool_formats import parse_tool_calls
 from lmray.models.call import ModelCall, supply_system_message
 from lmray.store.metrics.names import ANSWER_SHARES, CUT_OFF
 
-CallName = Literal["app", "greedy", "as_scored"]
-"""`app` sends only a row's own messages and tools. `greedy` adds temperature 0 and the report's token limit.
-`as_scored` also adds the shared system message, and turns the repetition penalty off."""
+CallName = Literal["app", "as_scored"]
+"""`app` sends only a row's own messages and tools. `as_scored` adds the report's temperature and token limit and the
+shared system message, and turns the repetition penalty off."""
 Verdict = Literal["same", "close", "worse", "different"]
 AskFn = Callable[[Sequence[ChatRequest], CallName], list[ChatReply]]
 EXACT_LABEL = "exact_label"
@@ -35,6 +36,9 @@ EXACT_LABEL = "exact_label"
 BARE_JSON = "bare_json"
 """The share of answers that are the right JSON without a code fence, which `json_match` forgives."""
 ROUNDING = 1e-9
+NUM_NOISE_GROUPS = 20
+NUM_STANDARD_ERRORS = 3
+"""With 20 groups, a sampled score falls that far below another sample of the same model once in about 270 checks."""
 
 
 @dataclass(frozen=True)
@@ -83,8 +87,9 @@ class AnswerComparison:
     """`different`: answers differ, and the report's score is 0, so that the endpoint's score cannot be lower."""
     metric: str
     """The score that has decided the verdict."""
-    judged_call: CallName
     tolerance: float
+    noise: float | None
+    """If answers are sampled, how much further `metric` may fall by chance. None for greedy answers."""
     num_rows: int
     report: dict[str, float]
     calls: dict[CallName, CallResult]
@@ -106,8 +111,6 @@ def compare_answers(rows: ScoredRows, call: ModelCall | None, ask: AskFn, *, tol
     names: list[CallName] = ["app", "as_scored"]
     if rows.examples[0].question is not None:  # nothing in a request changes a decision
         names = ["app"]
-    elif call.decoding == "sampling":
-        names = ["app", "greedy", "as_scored"]
 
     replies: dict[CallName, list[ChatReply]] = {}
     cut_rows = set[int]()
@@ -126,28 +129,25 @@ def compare_answers(rows: ScoredRows, call: ModelCall | None, ask: AskFn, *, tol
     if rows.cut_off is not None:
         report[CUT_OFF] = rows.cut_off
     calls: dict[CallName, CallResult] = {name: _compare_call(rows, replies[name], cut_rows) for name in replies}
-    judged_call = "greedy" if "greedy" in calls else "app"  # sampled answers are meant to differ
-    verdict, metric = _judge(report, calls[judged_call], tolerance)
-    return AnswerComparison(verdict, metric, judged_call, tolerance, len(rows.examples), report, calls)
+    noise = {} if call.temperature is None else _measure_noise(rows, replies["app"])
+    verdict, metric = _judge(report, calls["app"], tolerance, noise)
+    return AnswerComparison(verdict, metric, tolerance, noise.get(metric), len(rows.examples), report, calls)
 
 
 def _infer_call(rows: ScoredRows) -> ModelCall:
     """The call of a version that has recorded none, as far as its scored rows tell."""
     first_turns = [example.messages[0] for example in rows.examples]
     messages = {turn["content"] if turn["role"] == "system" else None for turn in first_turns}
-    is_exact = any(task.has_exact_answers for task in rows.tasks)
     shared = messages.pop() if len(messages) == 1 else None
-    return ModelCall(decoding="greedy" if is_exact else "sampling", system_message=shared)
+    return ModelCall(decoding="greedy", system_message=shared)
 
 
 def _make_request(example: Example, name: CallName, call: ModelCall, max_new_tokens: int) -> ChatRequest:
     turns = example.prompt
     fields: dict[str, object] = {}
-    if name != "app":
-        fields["temperature"] = 0.0
-        fields["max_tokens"] = max_new_tokens
-
     if name == "as_scored":
+        fields["temperature"] = call.scored_temperature
+        fields["max_tokens"] = max_new_tokens
         fields["repetition_penalty"] = 1.0
     elif len(turns) > 1 and turns[0]["role"] == "system" and turns[0]["content"] == call.system_message:
         # An endpoint supplies nothing to a conversation that has a later system message.
@@ -218,11 +218,34 @@ def _compute_metrics(
     return metrics
 
 
-def _judge(report: Mapping[str, float], result: CallResult, tolerance: float) -> tuple[Verdict, str]:
+def _measure_noise(rows: ScoredRows, replies: Sequence[ChatReply]) -> dict[str, float]:
+    """By metric, how far two samples of the same model may differ. The standard error is that of batch means, which
+    also suits a metric that is no mean of rows, such as BLEU."""
+    num_groups = min(NUM_NOISE_GROUPS, len(replies))
+    changes: dict[str, list[float]] = {}
+    for start in range(num_groups):
+        group = replace(rows, examples=rows.examples[start::num_groups], answers=rows.answers[start::num_groups])
+        reported = _compute_metrics(group, [split_reasoning(answer)[1] for answer in group.answers])
+        served = _compare_call(group, replies[start::num_groups], set()).metrics
+        for name in reported.keys() & served.keys():
+            changes.setdefault(name, []).append(served[name] - reported[name])
+
+    return {
+        name: NUM_STANDARD_ERRORS * stdev(values) / math.sqrt(len(values)) if len(values) > 1 else abs(values[0])
+        for name, values in changes.items()
+    }
+
+
+def _judge(
+    report: Mapping[str, float], result: CallResult, tolerance: float, noise: Mapping[str, float]
+) -> tuple[Verdict, str]:
     """The verdict, and the metric that has decided it."""
     main = choose_headline_metric(report) or min(report.keys() - ANSWER_SHARES.keys())
     for metric in (main, EXACT_LABEL, BARE_JSON):
-        if metric in report and result.metrics[metric] < report[metric] * (1 - tolerance) - ROUNDING:
+        if metric not in report:
+            continue
+        lowest = report[metric] * (1 - tolerance) - noise.get(metric, 0.0)
+        if result.metrics[metric] < lowest - ROUNDING:
             return "worse", metric
 
     if not result.differences:

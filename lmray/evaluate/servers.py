@@ -99,7 +99,8 @@ class ServerTarget:
         return TargetResult(metrics, tuple(records), scores, usage=usage)
 
     def _make_requests(self) -> list[ChatRequest]:
-        fields = {"model": self._target.model, "temperature": 0.0, "max_tokens": self._job.evaluate.max_new_tokens}
+        args = self._job.evaluate
+        fields = {"model": self._target.model, "temperature": args.temperature, "max_tokens": args.max_new_tokens}
         return [ChatRequest(self._make_prompt(example), fields) for example in self._examples]
 
     def _ask_again(

@@ -48,11 +48,6 @@ def _choose_label_tasks(labels: list[str]) -> list[str | dict[str, object]]:
     return [{"name": name, "labels": labels} if is_nested else name for name in ("accuracy", "macro_f1")]
 
 
-def has_labels_or_json(examples: Sequence[Example]) -> bool:
-    """Whether the reference answers are labels or JSON, rather than free text of any length."""
-    return choose_tasks(examples) not in ([], ["rouge"], ["exact_match"])
-
-
 def _count_labels(examples: Sequence[Example]) -> Counter[str]:
     """The number of rows of each distinct answer, if the answers are few and occur twice on average; else empty."""
     labels = Counter[str]()

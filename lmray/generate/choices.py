@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, TypeVar
 
 from lmray.common.redaction import redact_urls
@@ -29,6 +30,7 @@ from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import BatchJob, SynthesizeJob
 from lmray.job.origins import list_mappings
 from lmray.job.stored import has_key, list_written_keys, read_stored_job
+from lmray.models.call import ModelCall
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
 from lmray.models.loading.tokenizer import has_thinking_switch
 from lmray.store.storage.store import run_folder
@@ -100,6 +102,29 @@ def turn_off_thinking(job: BatchJob, chosen: ChosenValues) -> None:
     folder = find_job_model(job).folder
     if chosen.is_open(job, key) and has_thinking_switch(folder, trust_remote_code=job.model.trust_remote_code):
         chosen.add(key, {"enable_thinking": False}, "thinking would use up the tokens of a completion")
+
+
+def choose_temperature(job: BatchJob, chosen: ChosenValues, folders: dict[str, Path]) -> None:
+    """Prompts are answered as their version was scored. `folders` has the adapters that answer, or else the model.
+
+    Raises:
+        ConfigError: The adapters were scored at different temperatures.
+    """
+    key = "sampling.temperature"
+    if isinstance(job, SynthesizeJob) or job.requests is not None:  # a recipe or a request has its own sampling
+        return
+
+    names = {}
+    for name, folder in folders.items():
+        call = ModelCall.from_folder(folder)
+        names[call.scored_temperature if call else 0.0] = name
+    if not any(names) or not chosen.is_open(job, key):
+        return
+    if len(names) > 1:
+        found = " and ".join(f"`{name}` at {temperature:g}" for temperature, name in names.items())
+        hint = f"add `{key}={max(names):g}` for all of them, or run a job for each adapter"
+        raise ConfigError(key, f"is not set, and the adapters were scored differently: {found}", hint=hint)
+    chosen.add(key, max(names), "the version's answers were scored with it")
 
 
 def _choose_columns(job: BatchJob, key: str, sources: Sequence[PromptSource], chosen: ChosenValues) -> None:

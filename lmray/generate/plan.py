@@ -18,7 +18,7 @@ from lmray.data.chat.template import SYSTEM, add_template_shims
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import read_prompts
 from lmray.errors import ArtifactError, ConfigError, RunConflictError
-from lmray.generate.choices import ChosenValues, choose_for_prompts, turn_off_thinking
+from lmray.generate.choices import ChosenValues, choose_for_prompts, choose_temperature, turn_off_thinking
 from lmray.generate.facts import AdapterFacts, DataFacts, ModelFacts
 from lmray.generate.limits import Prompts, choose_limits
 from lmray.generate.requests import RequestFile
@@ -179,6 +179,8 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         folders = [model.folder, *(adapter.folder for adapter in adapters.values())]
         calls = [call for folder in folders if (call := ModelCall.from_folder(folder))]
         choose_limits(job, limits, prompts, tokenizer, calls, get_context_length(meta_model))
+        answering = {name: adapter.folder for name, adapter in adapters.items()}
+        choose_temperature(job, limits, answering or {job.model.source: model.folder})
         job = limits.apply(job)
 
     engine = resolve_engine(job).fit_to(meta_model)

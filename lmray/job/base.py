@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar, cast
 
 from pydantic import (
     Field,
@@ -35,6 +35,9 @@ from lmray.models.spec import MODEL_PATH
 from lmray.scheduling.queue import Cluster, ResourceRequest, to_request
 from lmray.scheduling.resources.spec import Resources
 
+if TYPE_CHECKING:
+    from lmray.components.tasks.episodes import Episodes
+
 GgufType = Literal["q8_0", "q4_k_m", "f32", "f16", "bf16"]
 Quantization = Literal["fp8", "w8a8", "w4a16", "merged", GgufType]
 Section = TypeVar("Section")
@@ -50,6 +53,9 @@ class EvaluateArgs(Config):
     """Validation examples to generate completions for, spread evenly. Null: all. The loss always uses all."""
     max_new_tokens: Annotated[int, Field(ge=1), CHOSEN] = 128
     """Maximum tokens of each completion that is generated for a validation example."""
+    temperature: Annotated[float, Field(ge=0.0, le=2.0)] = 0.0
+    """Sampling temperature of the completions; 0 is greedy. A trained version records it, and is then served and
+    scored with it. So in an evaluation job it applies to the other targets, such as the base model."""
     batch_size: Annotated[int, Field(ge=1)] = 16
     """Sequences that are generated concurrently; fewer if they do not fit the GPU. `lmray evaluate` computes the loss
     of as many at once, up to 8; a training run uses its micro-batch size."""
@@ -97,6 +103,26 @@ class EvaluateArgs(Config):
         if self.is_pooling and (len(self.tasks) > 1 or self.engine is not None):
             raise ValueError("`retrieval` runs an embedder or a reranker itself; hint: remove other tasks and `engine`")
         return self
+
+    @model_validator(mode="after")
+    def _check_temperature(self):
+        if self.temperature and self._episode_temperature not in (None, self.temperature):
+            found = f"`temperature` is {self.temperature:g}, but `episodes` runs at {self._episode_temperature:g}"
+            raise ValueError(f"{found}; hint: give that task `temperature: {self.temperature:g}` too")
+        return self
+
+    @property
+    def _episode_temperature(self) -> float | None:
+        return next(
+            (cast("Episodes", task).sampling_temperature for task in self.tasks if task.name == "episodes"), None
+        )
+
+    @property
+    def scored_temperature(self) -> float:
+        """The temperature of the scored completions, or else of the episodes, if those are all that is generated."""
+        if any(task.needs == "answers" for task in self.tasks):
+            return self.temperature
+        return self._episode_temperature or self.temperature
 
     @property
     def is_pooling(self) -> bool:

@@ -55,7 +55,7 @@ def reset_changeable_fields(fields: Fields, job: TrainJob, *, has_all_references
     if task is not None:
         kept += ["evaluate.max_examples", "evaluate.tasks"]
         if task.generates:
-            kept.append("evaluate.max_new_tokens")
+            kept += ["evaluate.max_new_tokens", "evaluate.temperature"]
     reset |= {key: fields[key] for key in kept if key in fields}
 
     if task is not None and has_all_references:

@@ -6,17 +6,19 @@ file of its own.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Annotated, Literal, TypeVar
 
-from pydantic import JsonValue, TypeAdapter, ValidationError
+from pydantic import Field, JsonValue, TypeAdapter, ValidationError
 
 from lmray.errors import ArtifactError
 from lmray.models.chat import CALL_FILE
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.storage.files import write_json
+from lmray.store.upgrade.scoring import upgrade_call
 
 CallRoute = Literal["/v1/chat/completions", "/v1/completions", "/v1/decisions", "/v1/embeddings", "/v1/rerank"]
 Decoding = Literal["greedy", "sampling"]
@@ -30,6 +32,9 @@ EMBED_ROUTE = "/v1/embeddings"
 RERANK_ROUTE = "/v1/rerank"
 MAX_LISTED_LABELS = 5
 DEFAULT_MAX_TOKENS = 256
+PENALTIES = ("repetition_penalty", "presence_penalty", "frequency_penalty")
+TRUNCATIONS = ("top_p", "top_k", "min_p")
+"""With `PENALTIES`, the sampling parameters of a base model that no scoring applies."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +43,8 @@ class ModelCall:
 
     route: CallRoute = CHAT_ROUTE
     decoding: Decoding = "sampling"
-    """`greedy` for labels, JSON and exact answers. An open-ended model samples, although its scores are greedy too."""
+    """How answers are scored, and so served: `greedy`, unless the job has chosen a `temperature`. Without a
+    `temperature`, `sampling` leaves it to the base model, as for plain text, which has no answers to score."""
     system_message: str | None = None
     """The system message that all training and validation rows share. It may be confidential."""
     input_columns: tuple[str, ...] = ()
@@ -55,9 +61,24 @@ class ModelCall:
     """Whether its prompts came from episodes with tools, which are rendered as requests are, and not as rows."""
     input_separator: str | None = None
     """The text between the `input_columns`, if they are joined without their names, as in the Alpaca format."""
+    temperature: Annotated[float, Field(gt=0.0, le=2.0)] | None = None
+    """The temperature at which answers are sampled, from all tokens and without penalties."""
+
+    @property
+    def scored_temperature(self) -> float:
+        """The temperature with which answers are scored; 0 is greedy."""
+        return self.temperature or 0.0
+
+    def with_temperature(self, temperature: float) -> ModelCall:
+        """The call of a model whose answers are scored at `temperature`; 0 is greedy."""
+        return replace(self, decoding="sampling" if temperature else "greedy", temperature=temperature or None)
 
     def save(self, folder: Path) -> None:
-        write_json(folder / CALL_FILE, asdict(self))
+        record = asdict(self)
+        # The file is part of a version's id, so the key is written only where it tells something.
+        if self.temperature is None and (self.route, self.decoding) != (CHAT_ROUTE, "sampling"):
+            del record["temperature"]
+        write_json(folder / CALL_FILE, record)
 
     @classmethod
     def from_folder(cls, folder: Path) -> ModelCall | None:
@@ -75,13 +96,14 @@ class ModelCall:
     def from_json(cls, content: bytes, where: str) -> ModelCall:
         """Raises ArtifactError unless `save` wrote `content`."""
         try:
-            return TypeAdapter(cls).validate_json(content, strict=True)
+            call = TypeAdapter(cls).validate_json(content, strict=True)
         except ValidationError as error:
             # The error's own text quotes the file, and so the system message.
             problem = error.errors()[0]
             place = ".".join(map(str, problem["loc"])) or "its content"
             hint = "correct the file, or register the model without it"
             raise ArtifactError(where, f"is corrupt: {place}: {problem['msg']}", hint=hint) from None
+        return replace(call, **upgrade_call(json.loads(content)))
 
     def make_request(self, model: str, question: JsonValue = None) -> dict[str, JsonValue]:
         """The body of a request to `route` that repeats the score, with placeholders in angle brackets.
@@ -89,6 +111,7 @@ class ModelCall:
         It spells out the system message and the temperature. `question` is that of a decision model.
         """
         text = self._make_placeholder()
+        temperature = self.temperature or 0
         if self.route == DECISION_ROUTE:
             return {"model": model, "input": text, "questions": [question]}
         if self.route == EMBED_ROUTE:
@@ -96,7 +119,7 @@ class ModelCall:
         if self.route == RERANK_ROUTE:
             return {"model": model, "query": text, "documents": ["<DOCUMENT>"]}
         if self.route == TEXT_ROUTE:
-            return {"model": model, "prompt": text, "temperature": 0}
+            return {"model": model, "prompt": text, "temperature": temperature}
 
         messages: list[JsonValue] = []
         if self.system_message is not None:
@@ -108,7 +131,7 @@ class ModelCall:
             content = [{"type": "image_url", "image_url": {"url": "<IMAGE>"}}, {"type": "text", "text": text}]
         messages.append({"role": "user", "content": content})
 
-        body: dict[str, JsonValue] = {"model": model, "messages": messages, "temperature": 0}
+        body: dict[str, JsonValue] = {"model": model, "messages": messages, "temperature": temperature}
         if "tools" in self.row_parts:
             body["tools"] = ["<TOOL>"]
         return body
@@ -128,8 +151,8 @@ class ModelCall:
         changes = []
         if self.route != old.route:
             changes.append(f"its route is {self.route}, not {old.route}")
-        if self.decoding != old.decoding:
-            changes.append(f"its default decoding is {self.decoding}, not {old.decoding}")
+        if self.describe_decoding() != old.describe_decoding():
+            changes.append(f"its default decoding is {self.describe_decoding()}, not {old.describe_decoding()}")
 
         if self.system_message != old.system_message:
             if self.system_message is None:
@@ -152,6 +175,9 @@ class ModelCall:
             if removed := [label for label in old.labels if label not in self.labels]:
                 changes.append(f"it lacks the labels {_list_names(removed)}")
         return changes
+
+    def describe_decoding(self) -> str:
+        return self.decoding if self.temperature is None else f"sampling at temperature {self.temperature:g}"
 
     def _describe_input(self) -> str:
         if self.input_separator is not None:

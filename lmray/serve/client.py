@@ -7,6 +7,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import quote
 
 import httpx
 
@@ -47,14 +48,15 @@ def stream_chat_events(
     *,
     api_key: str | None = None,
     max_tokens: int | None = None,
-    temperature: float = 0.0,
+    temperature: float | None = 0.0,
 ) -> Generator[ChatDelta, None, None]:
     """Streams the response of `model` at `url` (with or without `/v1`); the last event may carry the usage. Closing the
     generator closes the connection, which cancels the request.
 
     Raises RemoteError if the server fails or is unreachable, and RequestRejectedError for an invalid request.
     """
-    body = {"model": model, "messages": list(messages), "stream": True, "temperature": temperature}
+    body = {"model": model, "messages": list(messages), "stream": True}
+    body |= {"temperature": temperature} if temperature is not None else {}
     body |= {"stream_options": {"include_usage": True}}
     body |= {"max_tokens": max_tokens} if max_tokens is not None else {}
     timeout = httpx.Timeout(READ_TIMEOUT_S, connect=CONNECT_TIMEOUT_S)
@@ -85,6 +87,13 @@ def describe_models(url: str, *, api_key: str | None = None) -> dict[str, dict[s
         response = client.get(f"{_base_url(url)}/v1/models", headers=_headers(api_key))
         _check_status(response, url)
         return {entry["id"]: entry for entry in response.json()["data"]}
+
+
+def has_recorded_call(url: str, model: str, *, api_key: str | None = None) -> bool:
+    """Whether `model` is a trained version, which brings its own decoding. Raises RemoteError if nothing responds."""
+    with _translate_errors(url), httpx.Client(timeout=CONNECT_TIMEOUT_S, mounts=make_direct_mounts(url)) as client:
+        response = client.get(f"{_base_url(url)}/v1/models/{quote(model)}", headers=_headers(api_key))
+        return response.is_success and "call" in response.json()  # other servers may lack the route
 
 
 @contextmanager

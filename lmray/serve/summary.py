@@ -74,9 +74,11 @@ def _describe_request_defaults(job: SingleModelJob, plan: ServePlan) -> list[str
     overrides = plan.request_defaults
     calls = read_served_calls(assume_first_versions(job), check_out(plan)) if overrides.from_version else []
     facts = [f"{name} {value}, from the job" for name, value in overrides.sampling.items()]
-    may_be_greedy = plan.generation_config == "auto" and overrides.temperature is None
-    if may_be_greedy and any(call.decoding == "greedy" for call in calls):
-        facts.append("greedy decoding, for the versions that record it")
+    if plan.generation_config == "auto" and overrides.temperature is None:
+        if any(call.decoding == "greedy" for call in calls):
+            facts.append("greedy decoding, for the versions that record it")
+        if sampled := sorted({call.describe_decoding() for call in calls if call.temperature is not None}):
+            facts.append(f"{' or '.join(sampled)}, for the versions that record it")
     if overrides.system_message:
         facts.append("the job's system message")
     elif overrides.system_message is None and any(call.system_message is not None for call in calls):

@@ -1,7 +1,7 @@
 """The trial records on disk, from which a sweep resumes.
 
 In the sweep's run folder, `trials/ID/` is the run folder of a training. It also holds `trial.json` (values, target
-step, elapsed time, rung metric, decoding) and one of `result.json` (finished), `stopped.json` (stopped early by the
+step, elapsed time, rung metric) and one of `result.json` (finished), `stopped.json` (stopped early by the
 scheduler) or `error.json` (failed).
 """
 
@@ -94,26 +94,16 @@ class Trial:
         return self.state == "unfinished" or (self.state == "failed" and not self.is_final)
 
 
-def open_trial(
-    folder: Path,
-    values: Mapping[str, Any],
-    *,
-    until: int | None = None,
-    metric: str | None = None,
-    decoding: str | None = None,
-) -> None:
+def open_trial(folder: Path, values: Mapping[str, Any], *, until: int | None = None, metric: str | None = None) -> None:
     """Marks the trial in `folder` as started or resumed.
 
     Args:
         until: The step to train to, or None for the end of training.
         metric: The metric that `Trial.losses` holds from now on. None keeps the stored metric.
-        decoding: The decoding that the trial's model records. None keeps the stored one, if there is any.
     """
     stored = _read_trial_record(folder)
     if metric is not None:
         stored["metric"] = metric
-    if decoding is not None:
-        stored["decoding"] = decoding
     write_json(folder / TRIAL_FILE, with_format({**stored, "values": shorten_urls(dict(values)), "until": until}))
     for name in (STOPPED_FILE, ERROR_FILE):
         (folder / name).unlink(missing_ok=True)

@@ -39,7 +39,6 @@ from lmray.sweep.shared_training import is_same_training
 from lmray.sweep.step import TuneReport, is_awaiting_promotion
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.uncertainty import list_finalists
-from lmray.train.ending.call import find_task_decoding
 
 Propose = Callable[[Sequence[Trial]], Mapping[str, Any] | None]
 """Returns a new trial's values, given all trials so far. None if nothing can be proposed until another trial ends."""
@@ -123,8 +122,7 @@ class SearchState:
             storage = self._trials.get_storage(trial.id)
             with storage.syncing_up(Retry(), weights=False):
                 if trial.is_open:
-                    # The trial's job lacks the tasks that no objective needs, but they say how the winner is decoded.
-                    open_trial(storage.folder, trial.values, decoding=find_task_decoding(self.job.job))
+                    open_trial(storage.folder, trial.values)
                 storage.clear_stop()
         if is_baseline(self.job, trial):
             self._exempt.add(trial.id)

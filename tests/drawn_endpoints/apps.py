@@ -57,7 +57,7 @@ class Apps:
         await asyncio.gather(*(self._repeat_row(model, version, ticket) for ticket in version.tickets))
         await self._check_card(model, version.tickets[0])
 
-        # An open-ended model must still sample, although its rows were repeated at temperature 0.
+        # A request for several answers must still sample, although the rows were repeated greedily.
         body = {"model": model, "max_tokens": 12, "n": 3, "seed": self._generator.randrange(10_000)}
         request = Request(CHAT, body | version.tickets[0].ordinary_chat)
         if version.oracle.samples(request.body):
@@ -128,8 +128,6 @@ class Apps:
         request = Request(CHAT, {"model": model} | ticket.ordinary_chat)
         if self._draw["defaults"] != "version":
             request = request.with_fields(**ticket.full_chat, temperature=0, repetition_penalty=1)
-        elif ticket.task.is_open_ended:
-            request = request.with_fields(temperature=0)
 
         # A job's own system message makes another prompt of a row that had none.
         if self._draw["defaults"] == "job" and ticket.messages[0]["role"] != "system":

@@ -84,9 +84,9 @@ class Oracle:
         if defaults != "ignore":
             sampling |= GENERATION_CONFIGS[self._draw["generation_config"]]
         if self._task is not None and defaults in ("version", "job"):
-            is_as_scored = not self._task.is_open_ended or body.get("temperature") == 0
-            if is_as_scored:
-                sampling |= {"temperature": 0, "repetition_penalty": 1.0}
+            sampling["repetition_penalty"] = 1.0
+            if body.get("n", 1) == 1:
+                sampling["temperature"] = 0
         if defaults == "job":
             sampling["temperature"] = JOB_TEMPERATURE
         return {name: body.get(name, value) for name, value in sampling.items()}

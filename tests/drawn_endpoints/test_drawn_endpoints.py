@@ -68,7 +68,7 @@ def test_an_endpoint_that_ignores_the_call_is_caught_and_the_command_is_printed(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "checks"),
-    [({"system_message": None}, {"prompt"}), ({"decoding": "greedy"}, {"sampling"})],
+    [({"system_message": None}, {"prompt"}), ({"decoding": "sampling"}, {"sampling"})],
     ids=["system-message", "decoding"],
 )
 def test_a_wrong_record_is_caught(changes, checks, tmp_path, monkeypatch):

@@ -40,10 +40,6 @@ class Task:
     has_long_inputs: bool = False
 
     @property
-    def is_open_ended(self) -> bool:
-        return self.metric == "rouge"
-
-    @property
     def mapping(self) -> Json | None:
         if not self.columns:
             return None

@@ -72,7 +72,7 @@ def check_endpoint(
         raise
 
     notes = [*_explain_differences(comparison, call), *_list_caveats(comparison, run, version)]
-    if comparison.calls[comparison.judged_call].differences and _prints_date(registry, version):
+    if comparison.calls["app"].differences and _prints_date(registry, version):
         notes.append(DATE_NOTE)
     for other, count in endpoint.other_versions.items():
         notes.append(f"Version {other}, such as a canary, answered {count} requests, which were sent again.")
@@ -113,20 +113,23 @@ def _choose_model(endpoint: LiveEndpoint, name: str | None, registry: Artifacts)
 
 def _explain_differences(comparison: AnswerComparison, call: ModelCall | None) -> Iterator[str]:
     app = comparison.calls["app"]
-    judged = comparison.calls[comparison.judged_call]
-    if comparison.judged_call == "greedy":
-        yield "The model is open-ended, so an app's answers are sampled. The verdict is on its greedy answers."
     if app.num_continued:
         yield f"{app.num_continued} answers go on where `evaluate.max_new_tokens` has cut off those of the report."
     if app.num_truncated:
         yield f"{app.num_truncated} of the app's answers did not end before the endpoint's limit."
-    if not judged.differences:
+    if not app.differences:
         return
 
-    as_scored = comparison.calls.get("as_scored", judged)
-    if call is None and as_scored is not judged:
+    as_scored = comparison.calls.get("as_scored", app)
+    if comparison.noise is not None:
+        yield "The version samples, as its scoring did, so its answers differ. The verdict is on their score."
+        if not comparison.has_passed:
+            yield "If `as_scored` is better, see the job's `http.defaults`; if not, the engine, dtype and quantization."
+        return
+
+    if call is None and as_scored is not app:
         yield "The version records no call, so the app or `http.defaults` must set its system message and temperature."
-    elif len(as_scored.differences) < len(judged.differences):
+    elif len(as_scored.differences) < len(app.differences):
         yield "Fewer answers differ when called as scored: see the job's `http.defaults` and `http.generation_config`."
     if as_scored.differences:
         causes = "see the engine, dtype, quantization, filters and `strict` tools"

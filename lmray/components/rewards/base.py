@@ -70,8 +70,6 @@ class Reward(ComponentConfig):
     """Weight of this reward in the sum of all rewards; 0 ignores it, and a negative weight makes it a penalty."""
     reads_prompt_as_text: ClassVar[bool] = False
     """Whether the reward reads the prompt as text only, and so would miss an image in the prompt."""
-    has_exact_answers: ClassVar[bool] = False
-    """Whether an answer is either right or wrong, as a label is. An endpoint then decodes the model greedily."""
 
     def check(self, *, storage: str | None) -> None:
         """Raises ConfigError, ArtifactError or DataError for a missing requirement, before any model is loaded."""

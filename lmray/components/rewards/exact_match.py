@@ -14,8 +14,6 @@ from lmray.data.base import Example
 class ExactMatch(Reward):
     """1 if the final answer matches the expected one, as in the task `exact_match`; else 0."""
 
-    has_exact_answers = True
-
     strict: bool = False
     """Strict comparison: ignore only surrounding whitespace, not case, punctuation or articles."""
     decimal_separator: DecimalSeparator = "auto"

@@ -14,8 +14,6 @@ from lmray.components.tasks.json_match import is_fenced_json
 class JsonMatch(Reward):
     """1 for JSON with an accepted value in every field, as in the task `json_match`; else 0."""
 
-    has_exact_answers = True
-
     name_share: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.0
     """Partial reward for calling the right function with wrong arguments, from 0 (none) to below 1."""
 

@@ -17,8 +17,6 @@ REFERENCES = ("$ref", "$dynamicRef", "$recursiveRef")
 class JsonSchema(Reward):
     """1 if the final answer is JSON that is valid under a schema, else 0."""
 
-    has_exact_answers = True
-
     json_schema: dict[str, Any]
     """The JSON schema; external references are not allowed."""
 

@@ -10,8 +10,6 @@ from lmray.components.rewards._grader import Grader
 class StringCheck(Grader):
     """1 if the templates `input` and `reference` pass a string comparison, else 0."""
 
-    has_exact_answers = True
-
     operation: Literal["eq", "ne", "like", "ilike"] = "eq"
     """`eq`: they are equal. `ne`: they differ. `like`: `input` contains `reference`. `ilike`: the same, ignoring case.
     There are no wildcards."""

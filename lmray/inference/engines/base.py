@@ -5,8 +5,9 @@
 
 from __future__ import annotations
 
+import zlib
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Collection, Mapping
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol
@@ -105,6 +106,13 @@ class SamplingParams:
                 raise DataError(name, f"is {getattr(self, name)}", allowed=allowed)
         if self.grammar is not None:
             self._check_grammar_can_end()
+
+    @classmethod
+    def for_scoring(cls, prompt_ids: Sequence[int], max_tokens: int, temperature: float) -> SamplingParams:
+        """The parameters of a completion that is scored. The seed follows from the prompt, so that the score depends
+        neither on the batch nor on the number of workers."""
+        seed = zlib.crc32(repr(tuple(prompt_ids)).encode()) if temperature else None
+        return cls(max_tokens, temperature=temperature, seed=seed)
 
     def _normalize_logprob_token_ids(self) -> None:
         token_ids = tuple(dict.fromkeys(self.logprob_token_ids))

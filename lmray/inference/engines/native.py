@@ -260,14 +260,17 @@ def generate(
     adapter: str | None = None,
     progress: Callable[[int], None] = lambda num_done: None,
     images: Sequence[tuple[Image, ...]] | None = None,
+    temperature: float = 0.0,
 ) -> list[list[int]]:
-    """Greedy completions of `prompts`, in order and without the stop token. `images` has those of each prompt. See
+    """Repeatable completions of `prompts`, in order and without the stop token. `images` has those of each prompt. See
     `sample` for the other arguments."""
     if images is not None and len(images) != len(prompts):
         allowed = "one tuple for each prompt, empty if it has no image"
         raise DataError("images", f"has {len(images)} entries for {len(prompts)} prompts", allowed=allowed)
-    sampling = SamplingParams(max_tokens=max_new_tokens)
-    inputs = [(prompt, sampling, images[index] if images else ()) for index, prompt in enumerate(prompts)]
+    inputs = [
+        (prompt, SamplingParams.for_scoring(prompt, max_new_tokens, temperature), images[index] if images else ())
+        for index, prompt in enumerate(prompts)
+    ]
     outputs = sample(
         model,
         inputs,

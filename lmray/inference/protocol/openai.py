@@ -141,6 +141,12 @@ class GenerationRequest(RequestModel):
                 setattr(self, name, value)
 
     @property
+    def asks_for_sampling(self) -> bool:
+        """Whether a field has a value that makes sense only with sampling. A `seed` only asks for repeatable answers,
+        and many clients always send `n: 1` and `top_p: 1`."""
+        return self.n > 1 or self.top_p < 1 or self.top_k > 0 or self.min_p > 0
+
+    @property
     def stop_strings(self) -> tuple[str, ...]:
         return tuple(stop for stop in ([self.stop] if isinstance(self.stop, str) else self.stop) if stop)
 

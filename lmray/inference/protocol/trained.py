@@ -14,13 +14,13 @@ from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, RequestDefa
 from lmray.data.chat.template import SYSTEM, add_template_shims
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.decisions import DecisionPrompt
+from lmray.inference.engines.base import MIN_TEMPERATURE
 from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.openai import ChatRequest, GenerationRequest
 from lmray.inference.protocol.sampling_defaults import MAX_NEW_TOKENS, SamplingDefaults
-from lmray.models.call import ModelCall
+from lmray.models.call import PENALTIES, TRUNCATIONS, ModelCall
 
 R = TypeVar("R", bound=GenerationRequest)
-PENALTIES = ("repetition_penalty", "presence_penalty", "frequency_penalty")
 
 
 @dataclass(frozen=True)
@@ -100,22 +100,32 @@ class CallDefaults:
         if version.question is not None and isinstance(request, ChatRequest):  # a decision takes none of them
             return request.model_copy()
 
-        temperature = request.temperature if "temperature" in request.model_fields_set else self.overrides.temperature
         filled = request.model_copy()  # another version may get the request after this one
-        filled.apply_defaults(self._choose_sampling(version.call, temperature) | self.overrides.sampling)
+        filled.apply_defaults(self._choose_sampling(version.call, request) | self.overrides.sampling)
         return filled
 
-    def _choose_sampling(self, call: ModelCall | None, temperature: float | None) -> dict[str, float]:
+    def _choose_sampling(self, call: ModelCall | None, request: GenerationRequest) -> dict[str, float]:
         sampling = dict(self.base_sampling)
         if call is None or not self.overrides.from_version or self.generation_config == "ignore":
             return sampling
 
-        # Scores are greedy and have no penalties, and OpenAI's client has no argument that turns off the base model's.
-        if call.decoding == "greedy" or temperature == 0:
-            sampling = {name: value for name, value in sampling.items() if name not in PENALTIES}
-            sampling["temperature"] = 0.0
+        # Scores have none of the base model's parameters, most of which OpenAI's client has no argument to turn off.
+        temperature = request.temperature if "temperature" in request.model_fields_set else self.overrides.temperature
+        if call.temperature is not None:
+            sampling = _without(sampling, (*PENALTIES, *TRUNCATIONS))
+            sampling["temperature"] = call.temperature
+        elif call.decoding == "greedy" or temperature == 0:
+            sampling = _without(sampling, PENALTIES)
+            if not request.asks_for_sampling:
+                sampling["temperature"] = 0.0
+            elif sampling.get("temperature", 1.0) < MIN_TEMPERATURE:  # as in the export of a greedy version
+                del sampling["temperature"]
 
         # The base model's limit must not cut off answers as long as the trained ones.
         if MAX_NEW_TOKENS in sampling and sampling[MAX_NEW_TOKENS] < (call.max_answer_tokens or 0):
             del sampling[MAX_NEW_TOKENS]
         return sampling
+
+
+def _without(sampling: SamplingDefaults, names: tuple[str, ...]) -> dict[str, float]:
+    return {name: value for name, value in sampling.items() if name not in names}

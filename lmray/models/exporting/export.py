@@ -12,9 +12,10 @@ from pathlib import Path
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, LmrayError
-from lmray.models.call import ModelCall
+from lmray.models.call import PENALTIES, TRUNCATIONS, ModelCall
 from lmray.models.chat import CALL_FILE, DECISION_FILE
 from lmray.models.exporting.adapter_base import find_base_config, name_base
+from lmray.models.exporting.base_config import read_object
 from lmray.models.exporting.base_files import restore_base_files
 from lmray.models.exporting.card import ADAPTER_FORMATS, write_head_card
 from lmray.models.exporting.compressed_tensors import copy_metadata
@@ -39,6 +40,9 @@ FORMATS = ("hf", "peft", "gguf", "gguf-lora")
 DTYPES = ("auto", "float32", "bfloat16")
 GGUF_TYPES = ("auto", *TENSOR_TYPES, *K_QUANT_TYPES)
 QUANTIZED_TYPES = ("q8_0", *K_QUANT_TYPES)
+GREEDY_TEMPERATURE = 1e-6
+"""Stands for greedy decoding in a generation config. vLLM ignores `do_sample`, and transformers cannot save a model
+whose config has a temperature of 0."""
 FIDELITY_FILE = "quantization.json"
 REFUSED_HINT = "choose another scheme; `--no-compare` writes this one as it is"
 logger = get_logger(__name__)
@@ -116,6 +120,7 @@ def export(
 
         is_merged = format not in ADAPTER_FORMATS
         restore_base_files(artifacts, artifact, written, for_merge=is_merged, trust_remote_code=trust_remote_code)
+        write_decoding(written)
         if not with_system_message:
             remove_system_message(written, saved)
         if format == "gguf":  # only now, because the Modelfile repeats the system message
@@ -126,6 +131,24 @@ def export(
         scratch.move_to(written, target)
         on_written()
     return fidelity
+
+
+def write_decoding(folder: Path) -> None:
+    """Makes the decoding with which the model in `folder` was scored the default of transformers and vLLM."""
+    path = folder / "generation_config.json"
+    call = ModelCall.from_folder(folder)
+    if call is None or not path.is_file():
+        return
+
+    config = {key: value for key, value in read_object(path).items() if key not in PENALTIES}
+    if call.temperature is not None:
+        config = {key: value for key, value in config.items() if key not in TRUNCATIONS}
+        config |= {"do_sample": True, "temperature": call.temperature, "top_k": 0}  # transformers' default is 50
+    elif call.decoding == "greedy":
+        config |= {"do_sample": True, "temperature": GREEDY_TEMPERATURE}
+    else:
+        return
+    write_json(path, config)
 
 
 def _copy_files(folder: Path, target: Path, artifact: Artifact, progress: ProgressCallback) -> None:

@@ -62,6 +62,8 @@ def render_modelfile(folder: Path, gguf_name: str) -> str:
     call = ModelCall.from_folder(folder) or ModelCall()
     if call.decoding == "greedy":
         lines.append("PARAMETER temperature 0")
+    elif call.temperature is not None:  # by default, Ollama samples from only the likeliest tokens
+        lines += [f"PARAMETER temperature {call.temperature:g}", "PARAMETER top_k 0", "PARAMETER top_p 1"]
     if message := call.system_message:
         if _can_quote(message):
             lines.append(f'SYSTEM """{message}"""')

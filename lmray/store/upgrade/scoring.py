@@ -1,4 +1,4 @@
-"""What scoring a model leaves in the store: answers, the replies of chat servers, metrics and the verdicts of gates."""
+"""What scoring a model leaves in the store: answers, calls, the replies of servers, metrics and gates' verdicts."""
 
 from __future__ import annotations
 
@@ -31,6 +31,15 @@ def upgrade_answers(lines: Sequence[Mapping[str, Any]], path: Path) -> list[dict
         for answer, raw in zip(answers, stored["raw"], strict=True):
             answer["raw_confidence"] = raw
     return answers
+
+
+def upgrade_call(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the fields of a version's `call.json` that today have another value than the stored one.
+
+    0.5.0 scored every answer greedily, but recorded `sampling` for free text. Its records have no `temperature`.
+    """
+    is_chat = record.get("route") == "/v1/chat/completions"
+    return {"decoding": "greedy"} if is_chat and "temperature" not in record else {}
 
 
 def upgrade_cached_reply(record: Mapping[str, Any], where: str) -> dict[str, Any]:

@@ -96,4 +96,6 @@ def to_digest_form(part: str, tree: Tree, *, is_whole: bool = False) -> Tree:
                 del fields[name]
         if section.name == "mappings.columns" and "choices" not in fields:
             fields.pop("first_index", None)
+        if section.name == "EvaluateArgs" and not fields.get("temperature"):  # 0.5.0 scored greedily, without the field
+            fields.pop("temperature", None)
     return reduced

@@ -20,36 +20,30 @@ from lmray.data.question import PosedQuestion, format_choice
 from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.evaluate.completions import sample_evenly
-from lmray.evaluate.task_choice import SAMPLE_SIZE, has_labels_or_json
+from lmray.evaluate.task_choice import SAMPLE_SIZE
 from lmray.job import TrainJob
-from lmray.models.call import DECISION_ROUTE, EMBED_ROUTE, RERANK_ROUTE, TEXT_ROUTE, Decoding, ModelCall, RowPart
+from lmray.models.call import DECISION_ROUTE, EMBED_ROUTE, RERANK_ROUTE, TEXT_ROUTE, ModelCall, RowPart
 from lmray.models.chat import HEAD_FILE
 from lmray.models.saved import copy_call_files
 from lmray.train.planning.prepare import PreparedTraining
 
 
 def describe_job_call(job: TrainJob) -> ModelCall:
-    """The part of the call that follows from the job alone. A federation records no more, as its rows are private."""
+    """The part of the call that follows from the job alone."""
     if job.method.pooling and not job.fits_head:
         return ModelCall(EMBED_ROUTE if job.method.pooling == "embed" else RERANK_ROUTE)
     if job.data.question is not None:
         return ModelCall(DECISION_ROUTE, "greedy", labels=job.data.question.labels)
 
     rollouts = job.method.rollout_config
-    rewards = [] if rollouts is None else [reward for reward in rollouts.rewards if reward.weight > 0]
-    is_exact = any(scorer.has_exact_answers for scorer in (*job.evaluate.tasks, *rewards))
     has_episodes = rollouts is not None and rollouts.episodes is not None
-    return ModelCall(decoding="greedy" if is_exact else "sampling", has_episodes=has_episodes)
+    # This holds for a job without tasks too, since a later evaluation or gate scores the version as it is served.
+    return ModelCall(has_episodes=has_episodes).with_temperature(job.evaluate.scored_temperature)
 
 
-def find_task_decoding(job: TrainJob) -> Decoding | None:
-    """The decoding that follows from the job's tasks and rewards. None if they leave it to the training answers: a
-    pipeline may score in a later step, and `f1` scores labels as well as free text."""
-    if describe_job_call(job).decoding == "greedy":
-        return "greedy"
-    if all(task.name == "f1" for task in job.evaluate.tasks if task.generates):
-        return None
-    return "sampling"
+def for_plain_text(call: ModelCall) -> ModelCall:
+    """`call` for a model that continues text. No task scores that, so it samples as its base model does."""
+    return replace(call, route=TEXT_ROUTE, decoding="sampling")
 
 
 def describe_call(job: TrainJob, prepared: PreparedTraining, *, has_steps: bool = True) -> ModelCall | None:
@@ -77,7 +71,7 @@ def describe_call(job: TrainJob, prepared: PreparedTraining, *, has_steps: bool 
             max_answer_tokens=longest_answer,
         )
     else:
-        call = replace(call, route=TEXT_ROUTE)
+        call = for_plain_text(call)
 
     # The rows of a pruning job may be general text that only calibrates and recovers a tuned model. They replace its
     # call only if it is trained with another system message, or if answers to them are scored.
@@ -86,6 +80,8 @@ def describe_call(job: TrainJob, prepared: PreparedTraining, *, has_steps: bool 
         question = PosedQuestion.from_folder(prepared.model.folder)
         if dense is None and question is not None:
             dense = ModelCall(DECISION_ROUTE, "greedy", labels=tuple(map(format_choice, question.choices)))
+        if dense is not None and dense.route != DECISION_ROUTE and call.temperature is not None:
+            dense = dense.with_temperature(call.temperature)
         if not has_steps or call.route == TEXT_ROUTE:
             return dense
         if dense is not None and call.system_message in (None, dense.system_message):
@@ -143,9 +139,6 @@ def _add_conversations(call: ModelCall, job: TrainJob, prepared: PreparedTrainin
     for task in job.evaluate.tasks:
         if isinstance(task, LabelTask):
             return replace(call, labels=task.labels or tuple(sorted(set(chain(*examples.label_counts)))))
-
-    if find_task_decoding(job) is None and has_labels_or_json(sample_evenly(rows, SAMPLE_SIZE)):
-        return replace(call, decoding="greedy")
     return call
 
 

@@ -34,8 +34,10 @@ def render_call_section(folder: Path, artifact: str | None, metrics: Collection[
         notes.append(f"At {CHAT_ROUTE}, the input as a user's message gets the label.")
     elif call.decoding == "greedy":
         notes.append("Scored answers are greedy, and so is an endpoint's answer to a request without a temperature.")
-    elif call.route in (CHAT_ROUTE, TEXT_ROUTE):
-        notes.append("Scored answers are greedy. An endpoint samples a request without a temperature, so they differ.")
+    elif call.temperature is not None:
+        notes.append("Scored answers are sampled at this temperature, and so is the answer to a request without one.")
+    elif call.route == TEXT_ROUTE:
+        notes.append("An endpoint samples a request without a temperature as the base model does.")
     if "eval.multiple_choice" in metrics:
         notes.append(LIKELIHOOD_NOTE)
     if call.system_message is not None:

@@ -167,6 +167,7 @@ class TaskValidator:
         *,
         images: Sequence[tuple[Image, ...]],
         max_new_tokens: int,
+        temperature: float,
         adapter: str | None,
         progress: Callable[[int], None],
         **options: object,
@@ -175,7 +176,10 @@ class TaskValidator:
         rank, num_shards = self._collator.shard
         parallel = self._policy.parallel
         indices = range(rank, len(prompts), num_shards)
-        requests = [(prompts[index], SamplingParams(max_tokens=max_new_tokens), images[index]) for index in indices]
+        requests = [
+            (prompts[index], SamplingParams.for_scoring(prompts[index], max_new_tokens, temperature), images[index])
+            for index in indices
+        ]
         check_stop = throttle(self._check_stop)
 
         def report(num_done: int) -> None:

@@ -104,10 +104,10 @@ def test_the_plan_names_the_length_of_the_longest_request(job, tmp_path, monkeyp
         program.prepare_evaluation(job)
     needed, lengths = int(str(caught.value.hint).strip("`").rpartition("=")[2]), []
 
-    def submit_all(self, inputs, sampling, read, progress):
-        sizes = [len(ids) + max(sampling.max_tokens, 1) for ids, _ in inputs]
-        lengths.extend(sizes)
-        return [[3] if sampling.max_tokens else (1.0, 1) for _ in sizes]
+    def submit_all(self, inputs, read, progress):
+        requests = list(inputs)
+        lengths.extend(len(ids) + max(sampling.max_tokens, 1) for ids, sampling, _ in requests)
+        return [[3] if sampling.max_tokens else (1.0, 1) for _, sampling, _ in requests]
 
     monkeypatch.setattr(EngineRunner, "_submit_all", submit_all)
     run(job.changed({"evaluate.engine.max_length": needed}), tmp_path)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 from lmray.components.tasks._judge.chat import ChatReply
 from lmray.components.tasks._judge.config import ChatServer
 from lmray.components.tasks.accuracy import Accuracy
@@ -79,14 +81,27 @@ def test_scores_that_hide_a_broken_endpoint_do_not_pass():
     assert compare(["net"], app=[ChatReply("net", is_refusal=True)])[0].verdict == "worse"
 
 
-def test_an_open_ended_model_is_judged_greedily_but_without_its_system_message():
-    call = ModelCall(system_message="Route it.")
-    comparison, bodies = compare(["net"], task=F1(), call=call, app=["sampled"])
+def test_free_text_is_judged_by_the_ordinary_call():
+    comparison, bodies = compare(["net"], task=F1(), app=["sampled"])
 
-    assert comparison.verdict == "same"
-    assert comparison.calls["app"].metrics["eval.f1"] == 0
-    assert bodies["greedy"]["messages"] == [USER]
-    assert compare(["net"], task=F1(), call=call, app=["net too"], greedy=["other"])[0].verdict == "worse"
+    assert comparison.verdict == "worse"
+    assert bodies["app"] == {"messages": [USER]}
+    assert comparison.calls["as_scored"].num_same == 1
+
+
+def test_a_sampled_score_may_fall_by_chance_but_no_further():
+    generator = random.Random(0)
+    call = GREEDY.with_temperature(0.7)
+
+    def draw(share):
+        return ["net" if generator.random() < share else "hr" for _ in range(100)]
+
+    def judge(share):
+        return compare(draw(0.7), task=F1(), call=call, app=draw(share))[0].verdict
+
+    assert [judge(0.7) for _ in range(10)] == ["close"] * 10
+    assert [judge(0.2) for _ in range(3)] == ["worse"] * 3
+    assert compare(["net"], task=F1(), call=call, app=["hr"])[1]["as_scored"]["temperature"] == 0.7
 
 
 def test_only_an_answer_that_the_limit_has_cut_off_counts_as_continued():

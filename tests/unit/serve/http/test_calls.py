@@ -132,7 +132,32 @@ def test_the_version_fills_in_what_a_request_omits(endpoint):
     assert endpoint.ask(model="tiny") == (False, 0.7, 1.1)
 
 
-def test_an_open_ended_version_samples_and_one_without_a_record_has_its_base_models_defaults(endpoint):
+def test_a_request_that_makes_sense_only_with_sampling_is_sampled(endpoint):
+    endpoint.register(EXACT)
+    endpoint.start()
+    assert endpoint.ask(seed=1, n=1, top_p=1, top_k=-1) == (True, 0, 1)
+    for fields in ({"n": 2}, {"top_p": 0.9}, {"top_k": 5}, {"min_p": 0.1}):
+        assert endpoint.ask(**fields) == (True, 0.7, 1)
+        assert endpoint.ask(temperature=0, **fields) == (True, 0, 1)
+
+    endpoint.start(sampling_defaults={"temperature": 1e-6})  # an export's
+    assert endpoint.ask(n=2) == (True, 1, 1)
+
+
+def test_a_version_that_was_scored_with_sampling_is_served_with_the_same(endpoint):
+    endpoint.register(EXACT.with_temperature(0.4))
+    endpoint.start(sampling_defaults=BASE_SAMPLING | {"top_p": 0.8, "top_k": 20})
+
+    assert endpoint.ask() == (True, 0.4, 1)
+    assert (endpoint.requests[-1].sampling.top_p, endpoint.requests[-1].sampling.top_k) == (1, 0)
+    assert endpoint.send("/v1/responses", input="hi").json()["temperature"] == 0.4
+    endpoint.send("/v1/completions", prompt="hi").raise_for_status()
+    assert endpoint.requests[-1].sampling.temperature == 0.4
+    assert endpoint.ask(temperature=0) == (True, 0, 1)
+    assert endpoint.send("/v1/models/app").json()["call"]["request"]["temperature"] == 0.4
+
+
+def test_a_version_that_leaves_it_open_and_one_without_a_record_sample_as_their_base_model(endpoint):
     endpoint.register()
     endpoint.register(ModelCall(max_answer_tokens=9), stage="staging")
     endpoint.start(sampling_defaults=BASE_SAMPLING | {"max_new_tokens": 8})
@@ -297,6 +322,8 @@ def test_a_promotion_says_how_the_call_changes(endpoint):
     warning = promote(QUESTION)
     assert all(fact in warning for fact in (DECISION_ROUTE, "'it'", "'law'"))
     assert "instructions" in promote(replace(QUESTION, instructions="Who?"))
+    promote(EXACT.with_temperature(0.4))
+    assert "temperature 0.7, not sampling at temperature 0.4" in promote(EXACT.with_temperature(0.7))
     assert "5,000" in promote(ModelCall(max_row_tokens=5000))
 
 

@@ -9,22 +9,26 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from transformers import GenerationConfig
 
 import lmray
 from lmray.cli.chat_backends import open_local_backend
-from lmray.config import Document
+from lmray.config import Document, dump
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.completions import read_completions
 from lmray.evaluate.prepare import prepare_evaluation
-from lmray.generate.plan import output_folder, plan_generation
+from lmray.generate.plan import output_folder, plan_generation, prepare_generation
 from lmray.generate.worker import GenerateWorker
+from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
 from lmray.job import SweepJob, decode_job
 from lmray.models.call import TEXT_ROUTE, ModelCall
+from lmray.models.exporting.export import write_decoding
 from lmray.models.importing.add import import_artifact
 from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.loading.source import find_model
 from lmray.models.saved import SavedModel
+from lmray.programs import open_local_context, run_program
 from lmray.serve.prepare import plan_promotion
 from lmray.serve.tokenizer_files import check_out_tokenizer
 from lmray.store.artifacts.artifact import Artifacts
@@ -105,14 +109,10 @@ def test_a_report_does_not_promise_to_repeat_a_likelihood(workspace):
 
 def test_the_rows_and_the_tasks_decide_the_call(workspace):
     assert workspace.describe("by-loss").decoding == "greedy"
-    assert workspace.describe("by-f1", evaluate__tasks=["f1"]).decoding == "greedy"
-    assert workspace.describe("open", evaluate__tasks=["rouge"]).decoding == "sampling"
-    assert workspace.describe("plain", mapping="text").route == TEXT_ROUTE
+    assert workspace.describe("open", evaluate__tasks=["rouge"]).decoding == "greedy"
+    plain = workspace.describe("plain", mapping="text")
+    assert (plain.route, plain.decoding) == (TEXT_ROUTE, "sampling")
     assert workspace.describe("unknown", mapping="text", method={"name": "prune", "remaining": 0.75}) is None
-
-    sums = [row | {"team": str(number)} for number, row in enumerate(ROWS)]
-    assert workspace.describe("sums", rows=sums).decoding == "sampling"
-    assert workspace.describe("rl", rows=sums, method={"name": "grpo", "rewards": ["exact_match"]}).decoding == "greedy"
 
     mixed = workspace.describe("mixed", rows=[*ROWS[:-1], ROWS[-1] | {"rules": "Other"}])
     assert (mixed.system_message, mixed.row_parts) == (None, ("system",))
@@ -143,17 +143,57 @@ def test_the_published_turn_has_the_layout_of_the_trained_turn(workspace, mappin
     assert call.make_request("joined")["messages"] == [{"role": "user", "content": layout}]
 
 
-@pytest.mark.parametrize(("task", "decoding"), [("exact_match", "greedy"), ("rouge", "sampling")])
-def test_the_winner_of_a_sweep_by_loss_has_the_decoding_of_the_sweeps_job(workspace, task, decoding):
-    # By themselves, the answers suggest the other decoding.
-    sums = [row | {"team": str(number)} for number, row in enumerate(ROWS)]
-    job = workspace.make_job(decoding, rows=sums if decoding == "greedy" else ROWS, evaluate__tasks=[task])
-    fields = {"name": decoding, "storage": job.storage, "job": job, "objectives": {"eval.loss": "min"}}
+def test_the_winner_of_a_sweep_by_loss_has_the_decoding_of_the_sweeps_job(workspace):
+    job = workspace.make_job("swept", evaluate__tasks=["rouge"], evaluate__temperature=0.7)
+    fields = {"name": "swept", "storage": job.storage, "job": job, "objectives": {"eval.loss": "min"}}
     space = {"train.learning_rate": {"choice": [0.01]}}
     result = SerialEngine(SweepJob.model_validate(fields | {"space": space, "scheduler": "none"})).run()
 
-    assert f"eval.{task}" not in result.metrics
-    assert workspace.read_call(decoding).decoding == decoding
+    assert not any(name.startswith("eval.rouge") for name in result.metrics)
+    assert workspace.read_call("swept").temperature == 0.7
+
+
+def run_evaluation(job):
+    with open_local_context(job) as context:
+        return run_program(job, context)
+
+
+def test_a_job_chooses_sampling_for_its_score_and_for_all_that_prompts_its_version(workspace, run, monkeypatch):
+    evaluate = {"tasks": ["rouge"], "max_new_tokens": 8, "base": False, "temperature": 1.5}
+    scored = read_completions(Path(workspace.train("poet", evaluate=evaluate).run))["tuned"]
+    prompts = [record.prompt for record in scored]
+    monkeypatch.setenv("LMRAY_STORE", workspace.store)
+    model = lmray.open_model("poet")
+    greedy = model.generate(prompts, max_tokens=8, temperature=0)
+    assert [record.answer for record in scored] != greedy
+
+    # An evaluation that names no temperature repeats the score, also in batches of another size.
+    job = workspace.make_job("poet")
+    tree = {"kind": "evaluate", "name": "poems", "storage": workspace.store, "model": dump(job.model)}
+    tree |= {"data": dump(job.data), "targets": [{"label": "a", "adapter": "poet"}]}
+    tree["evaluate"] = {"tasks": ["rouge"], "max_new_tokens": 8, "batch_size": 1}
+    again = run_evaluation(decode_job(Document("evaluate.yaml", tree)))
+    assert [record.answer for record in read_completions(Path(again.run))["a"]] == [one.answer for one in scored]
+
+    sampled = model.generate(prompts, max_tokens=8, seed=1)
+    assert sampled == model.generate(prompts, max_tokens=8, seed=1, temperature=1.5) != greedy
+
+    rows = write_jsonl(workspace.root / "poems.jsonl", [{"prompt": "a", "by": "poet"}, {"prompt": "b", "by": "app"}])
+    tree = {"kind": "generate", "name": "verses", "storage": workspace.store, "model": {"source": str(workspace.model)}}
+    batch = decode_job(Document("batch.yaml", tree | {"data": {"sources": [{"source": str(rows)}]}}))
+    assert prepare_generation(batch.changed({"adapter": "poet"})).limits.values["sampling.temperature"] == 1.5
+    with pytest.raises(ConfigError, match=r"`poet` at 1\.5"):
+        prepare_generation(batch.changed({"data.adapter": "by"}))
+
+
+@pytest.mark.parametrize(("temperature", "expected"), [(0, {"top_k": 20}), (0.7, {"top_k": 0, "temperature": 0.7})])
+def test_an_export_decodes_as_it_was_scored(tmp_path, temperature, expected):
+    GenerationConfig(do_sample=True, temperature=0.9, top_k=20, repetition_penalty=1.1).save_pretrained(tmp_path)
+    ModelCall().with_temperature(temperature).save(tmp_path)
+    write_decoding(tmp_path)
+
+    assert read_sampling_defaults(tmp_path) == {"temperature": pytest.approx(0, abs=1e-5)} | expected
+    GenerationConfig.from_pretrained(tmp_path).save_pretrained(tmp_path)  # which refuses a greedy temperature of 0
 
 
 def test_merging_pruning_and_quantizing_keep_the_call(workspace, run):
