@@ -143,7 +143,7 @@ class Model:
         prompts: Prompts,
         *,
         max_tokens: int | None = None,
-        temperature: float = 0.0,
+        temperature: float | None = None,
         seed: int | None = None,
         batch_size: int = 16,
     ) -> list[str]:
@@ -153,7 +153,7 @@ class Model:
             prompts: Texts, lists of messages, or rows with the columns of the training data.
             max_tokens: The most tokens that a completion may have. By default, twice the longest answer that the model
                 was trained on and at least 256, as far as its context allows.
-            temperature: The sampling temperature; 0 is greedy decoding.
+            temperature: The sampling temperature; 0 is greedy decoding. By default, that of the model's scores.
             seed: The random seed for sampling.
             batch_size: How many prompts are computed at once.
 

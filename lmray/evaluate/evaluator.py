@@ -165,7 +165,7 @@ class ModelEvaluator:
         return self.compute_losses([(item,) for item in sequences], f"retention {digest[:16]}")
 
     def generate(self, examples: Sequence[Example], args: EvaluateArgs) -> list[str]:
-        """Greedy completions for `examples`."""
+        """Completions for `examples`."""
 
         def compute(*, batch_size: int, progress: Callable[[int], None]) -> list[str]:
             return generate_completions(

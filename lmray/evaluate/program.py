@@ -41,6 +41,7 @@ from lmray.evaluate.evaluator import (
 from lmray.evaluate.groups import save_group_scores
 from lmray.evaluate.judge_report import SUMMARY, read_judge_summary
 from lmray.evaluate.judging import judge_targets
+from lmray.evaluate.model_choice import use_recorded_decoding
 from lmray.evaluate.prepare import (
     PreparedEvaluation,
     find_length_warning,
@@ -358,7 +359,8 @@ def _evaluate_on_model(
     select = _select_on_model if job.engine is None else _select_on_engine
     with closing(select(job, prepared, resolved, adapters, ctx)) as selected:
         for target, adapter, evaluate_target in zip(targets, adapters, selected, strict=True):
-            cache_key = [shared, dump(target), adapter and folder_digests(adapter.folder)]
+            args = use_recorded_decoding(job.evaluate, target.label, (adapter or resolved).folder)
+            cache_key = [shared, dump(target), adapter and folder_digests(adapter.folder), args.temperature]
             cache = ResultCache(result_cache_path(folder, target.label), cache_key)
             # The loss takes no few-shot examples, so targets that differ only in those have the same.
             if target.adapter in losses_by_adapter:
@@ -366,7 +368,7 @@ def _evaluate_on_model(
             results[target.label] = evaluate_target(
                 prepared.tokenizer,
                 prepared.held_out,
-                job.evaluate,
+                args,
                 shots=select_shortest(prepared.few_shot_pool, target.num_fewshot),
                 device=ctx.device,
                 threads=ctx.threads,

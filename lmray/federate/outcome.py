@@ -15,6 +15,7 @@ from lmray.config import dump_for_run_key
 from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.evaluate.confidence import ScoreInterval, wilson_interval
+from lmray.federate.call import describe_call_without_rows
 from lmray.federate.jobs import get_storage
 from lmray.federate.messages import EvalRequest, join_digests
 from lmray.federate.plan import SitePlan, get_plans
@@ -22,7 +23,6 @@ from lmray.federate.record import ADAPTER_FOLDER, RoundRecord, get_round_folder,
 from lmray.federate.report import write_report
 from lmray.federate.setup import FederationSetup
 from lmray.job import FederateJob
-from lmray.models.call import TEXT_ROUTE, ModelCall
 from lmray.models.loading.load import save_tokenizer
 from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.models.registration import NOT_COMPARED, Candidate, register_model, verify_model
@@ -33,7 +33,6 @@ from lmray.store.run_folder import RunFolder
 from lmray.store.runs.written import clear_subfolder
 from lmray.store.storage.files import replace_folder, sha256_json
 from lmray.store.storage.store import open_store
-from lmray.train.ending.call import describe_job_call
 
 RATE_TASKS = (Accuracy, ExactMatch, JsonMatch)
 """The tasks whose scores are the fraction of rows that are right."""
@@ -76,7 +75,7 @@ def finalize_federation(
     clear_subfolder(adapter)
     replace_folder(best_adapter, adapter)
     save_tokenizer(setup.tokenizer, adapter)
-    _describe_call(job).save(adapter)
+    (setup.call or describe_call_without_rows(job)).save(adapter)
     if job.job.model.rope_scaling is not None:
         job.job.model.rope_scaling.save(adapter)
     metrics = _summarize_rounds(rounds)
@@ -119,13 +118,6 @@ def finalize_federation(
     write_report(folder, job, rounds, result)
     RunFolder(folder).write_result(result.to_json())
     return result
-
-
-def _describe_call(job: FederateJob) -> ModelCall:
-    """The call as far as the job tells it. Nothing from a site's rows enters the record."""
-    call = describe_job_call(job.job)
-    is_plain_text = job.job.method.concat_mode is not None
-    return replace(call, route=TEXT_ROUTE) if is_plain_text else call
 
 
 def _find_quantization(job: FederateJob, plans: Mapping[str, SitePlan]) -> str | None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from lmray.config import dump
 from lmray.errors import ConfigError, LmrayError
+from lmray.federate.call import describe_federation_call
 from lmray.federate.jobs import get_aggregator, has_per_site_eval, make_site_job, without_experts
 from lmray.federate.plan import SiteCapacity
 from lmray.federate.privacy import compute_epsilon
@@ -103,7 +104,8 @@ def prepare_federation(job: FederateJob, machines: Sequence[Machine]) -> Federat
     model = find_job_model(job.job)
     layers = read_adapted_shapes(job.job, model, steps=job.steps)
     config = make_adapter_config(job, model)
-    return FederationSetup(capacities, first.base, config, first.tokenizer, layers, first.digest)
+    call = describe_federation_call(job)
+    return FederationSetup(capacities, first.base, config, first.tokenizer, layers, first.digest, call=call)
 
 
 def make_adapter_config(job: FederateJob, base: ResolvedModel) -> dict[str, Any]:

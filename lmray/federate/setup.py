@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from lmray.common.logs import get_logger
 from lmray.federate.messages import SecureMean, TrainRequest
 from lmray.federate.plan import SiteCapacity
+from lmray.models.call import ModelCall
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -35,3 +36,5 @@ class FederationSetup:
     aggregate_securely: Callable[[Mapping[str, TrainRequest], Mapping[str, int]], SecureMean] | None = None
     """Securely aggregates the updates that the given requests produced, with the given weights.
     None: each site sends its update in the clear."""
+    call: ModelCall | None = None
+    """How the model is called. None: as far as the job tells it."""

@@ -20,7 +20,6 @@ from lmray.store.upgrade.run_files import upgrade_record
 
 if TYPE_CHECKING:
     from lmray.evaluate.completions import CompletionRecord
-    from lmray.models.call import Decoding
     from lmray.train.planning.plan import TrainPlan
 
 RESULT_DIGESTS = "result_digests.json"
@@ -138,11 +137,6 @@ def append_step_line(path: Path, line: Mapping[str, Any]) -> None:
     """Appends `line` to the log at `path`, dropping an earlier attempt's lines for the same or later steps."""
     earlier = [entry for entry in read_events(path) if entry["step"] < line["step"]]
     write_atomic(path, "".join(json.dumps(entry) + "\n" for entry in [*earlier, line]))
-
-
-def read_sweep_decoding(folder: Path) -> Decoding | None:
-    """The decoding of the sweep's own job, if the run in `folder` is a trial and that job's tasks decide it."""
-    return (read_optional_record(folder / TRIAL_FILE) or {}).get("decoding")
 
 
 def read_optional_record(path: Path, upgrade: Upgrade = upgrade_record) -> dict[str, Any] | None:

@@ -60,7 +60,7 @@ class Task(ComponentConfig):
     """
 
     has_exact_answers: ClassVar[bool] = False
-    """Whether an answer is either right or wrong, as a label is. An endpoint then decodes the model greedily."""
+    """Whether an answer is either right or wrong, as a label is."""
 
     needs_idle_machine: ClassVar[bool] = False
     """Whether the task's metrics depend on the machine's load. A sweep evaluates such a task after the trials."""

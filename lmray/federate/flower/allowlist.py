@@ -238,7 +238,7 @@ TRAINING: Rule = {
         "tasks": _TASK,
         "engine": _ENGINE,
         "group_by": UNUSED,  # a site reports no groups, whose names are text of its rows
-        **_each(PLAIN, "base max_examples max_new_tokens batch_size"),
+        **_each(PLAIN, "base max_examples max_new_tokens temperature batch_size"),
     },
     "resources": _RESOURCES,
     "sharding": Replaced("single"),

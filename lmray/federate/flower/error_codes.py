@@ -49,6 +49,11 @@ MEANINGS: Mapping[str, tuple[str, str]] = {
         "cannot use its data with this job",
         "check `job.data.eval.by`, `job.data.max_length`, the chat template, and the tasks' columns and labels",
     ),
+    "private_system_message": (
+        "has one system message in all rows, which stays at the site, so no endpoint could supply it",
+        "name validation rows with the message that apps are to get in `job.data.eval.sources`, "
+        "or take the message out of the site's rows",
+    ),
     "invalid_model": ("cannot load the model or the adapter", "`job.model.source` must exist at the site"),
     "no_capacity": ("lacks hardware, or its store is in use or read-only", "check `site` and `storage` in its policy"),
     "out_of_memory": ("ran out of memory", "lower `job.data.max_length`, or raise `site.memory_gb` in its policy"),
@@ -60,7 +65,7 @@ MEANINGS: Mapping[str, tuple[str, str]] = {
 
 
 class PolicyError(ConfigError):
-    """A site refuses a message, before it has read any row.
+    """A site refuses a message, because of its policy or of what may leave the site.
 
     `code`, `field` (a dotted name in the job or request) and `setting` (the one of `agrees` that would allow it) are
     sent to the server, so they are always lmray's own words.

@@ -17,8 +17,10 @@ from typing import Any
 from lmray.common.logs import get_logger
 from lmray.config import Document, decode, dump
 from lmray.config.plugins import allow_plugins
+from lmray.data.chat.template import SYSTEM, add_template_shims
 from lmray.errors import ConfigError, RemoteError
 from lmray.federate.aggregation import make_aggregation_mode
+from lmray.federate.call import describe_federation_call
 from lmray.federate.flower.error_codes import decode_error
 from lmray.federate.flower.inbound import redact_for_sites
 from lmray.federate.flower.library import import_flower
@@ -227,7 +229,11 @@ def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> Federati
         base = info["base"] | {"source": model.source}  # sites do not tell where they keep it
     tokenizer = load_plain_tokenizer(job.job, model)
     layers = read_adapted_shapes(job.job, model, steps=job.steps)
-    return FederationSetup(tuple(capacities), base, make_adapter_config(job, model), tokenizer, layers, digest)
+    call = describe_federation_call(job)
+    if call.system_message is not None:  # as for the rows that are scored, in case the template drops that role
+        add_template_shims(tokenizer, {SYSTEM})
+    config = make_adapter_config(job, model)
+    return FederationSetup(tuple(capacities), base, config, tokenizer, layers, digest, call=call)
 
 
 @app.main()

@@ -16,7 +16,8 @@ from lmray.data.choose import RowUse, choose_data
 from lmray.data.spec import DataSpec, EvalData
 from lmray.errors import DataError
 from lmray.federate.aggregation import make_aggregation_mode
-from lmray.federate.flower.error_codes import PolicyError
+from lmray.federate.call import describe_federation_call
+from lmray.federate.flower.error_codes import MEANINGS, PolicyError
 from lmray.federate.flower.outbound import check_factors, select_description, select_eval_metrics, select_train_metrics
 from lmray.federate.flower.policy import SitePolicy
 from lmray.federate.jobs import get_site_place, has_per_site_eval, make_eval_job, make_site_job
@@ -65,7 +66,8 @@ class SiteHandler:
         job = job.model_copy(update={"superlink": None, "storage": location})
         place = get_site_place(job, policy.site.name)
         self._place = place
-        self.site, self._choices = _choose_rows(policy.site, job, open_run_storage(job, place).folder)
+        self._folder = open_run_storage(job, place).folder
+        self.site, self._choices = _choose_rows(policy.site, job, self._folder)
         self.job = job.model_copy(update={"sites": (self.site,)})
         self.worker = SiteWorker(place, make_aggregation_mode(job), memory_bytes=self.site.memory_bytes)
 
@@ -82,7 +84,17 @@ class SiteHandler:
         log_choices(list(map(redact_urls, self._choices)))  # the site's own log; the coordinator gets none of it
         machine = with_measured_flops(get_local_machine(), self.job.job.model.dtype, on_gpu=self.site.gpus > 0)
         info = inspect_site(self.job, self.site, [machine])
+        self._check_system_message()
         return select_description(info, self.job.job), b""
+
+    def _check_system_message(self) -> None:
+        """Raises PolicyError if this site would score the model with a system message that no app gets."""
+        has_begun = any(self._folder.glob("from-*"))  # its validation rows can then not change any more
+        if has_begun or not has_per_site_eval(self.job):
+            return
+        if describe_federation_call(self.job).system_message is not None:
+            code = "private_system_message"
+            raise PolicyError(f"site `{self.site.name}`", "; ".join(MEANINGS[code]), code=code)
 
     def train(self, request: dict[str, Any], global_adapter: bytes) -> SiteReply:
         result = self.worker.train(make_site_job(self.job, self.site), TrainRequest(**request, together=global_adapter))

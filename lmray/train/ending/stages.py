@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -22,7 +21,6 @@ from lmray.evaluate.judge_report import SUMMARY as JUDGE_SUMMARY
 from lmray.evaluate.scores import SCORES_FILE
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.job import TrainJob
-from lmray.models.call import DECISION_ROUTE
 from lmray.models.chat import CALL_FILES, HEAD_FILE
 from lmray.scheduling.resources.spec import Resources
 from lmray.store.run_folder import RunFolder
@@ -37,7 +35,6 @@ from lmray.train.ending.sharded_evaluation import evaluate_on_shards
 from lmray.train.guards.out_of_memory import EVALUATING, catch_oom, describe_saved_model
 from lmray.train.guards.watchdog import watch_for_hangs
 from lmray.train.model import free_memory
-from lmray.train.record import read_sweep_decoding
 
 LABEL_FILES = (*list_label_files("base"), *list_label_files("tuned"))
 SCORE_FILES = (*LABEL_FILES, SCORES_FILE, JUDGE_SUMMARY, GROUPS_FILE, SUSPECTS_FILE)
@@ -182,8 +179,6 @@ def _save_call(run: TrainedRun) -> None:
     call = describe_call(job, prepared, has_steps=run.state.step > 0)
     if call is None or not run.record.has_call:
         return
-    if call.route != DECISION_ROUTE and (decoding := read_sweep_decoding(folder)):
-        call = replace(call, decoding=decoding)
     save_call(call, job, prepared, folder)
 
 

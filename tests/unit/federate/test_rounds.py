@@ -76,7 +76,8 @@ def test_loss_falls_over_rounds(make, run):
     assert not list(Path(result.run).rglob("probe.json")), "it would hold the site's rows"
     adapter = Path(result.details["adapter"])
     assert list(Path(result.run).rglob("call.json")) == [adapter / "call.json"]
-    assert ModelCall.from_folder(adapter) == ModelCall(), "not even the lengths of the rows are recorded"
+    call = ModelCall.from_folder(adapter)
+    assert call.decoding == "greedy" and 0 < call.max_answer_tokens < call.max_row_tokens
 
 
 @pytest.mark.slow
