@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
+from typing import Literal
 
 from lmray.errors import ArtifactError
 from lmray.store.artifacts.artifact import Artifact
@@ -17,6 +19,11 @@ from lmray.store.upgrade.registry import downgrade_evaluation, upgrade_evaluatio
 SCORING_RULES = 2
 """The version of the rules that score a generated answer. Raise it with any change that gives the same answer another
 score, so that gates evaluate production again, and cached scores are not reused."""
+SEEN_ROWS = "data.seen_rows"
+"""The metric of that name in `lmray.store.metrics.names`, which this package may not import."""
+_KEY_VERSION = re.compile(r"/\d+-(\w+)\.json$")
+Intervals = Mapping[str, Mapping[str, float]]
+"""By metric, a 95 % confidence interval: its `low` and `high`."""
 
 
 def is_score(metric: str) -> bool:
@@ -36,11 +43,20 @@ class Scores:
     metrics: Mapping[str, float]
     digests: Mapping[str, str] = field(default_factory=dict)
     """The digest of each score, by metric. A score whose digest was not recorded has no entry."""
+    intervals: Intervals = field(default_factory=dict)
+    differences: Mapping[str, Intervals] = field(default_factory=dict)
+    """By the `NAME@VERSION` of a version that was scored on the same rows: the paired intervals of these scores minus
+    that version's scores."""
+
+    @property
+    def has_seen_rows(self) -> bool:
+        """Whether the scores count rows that the model was trained on. Such scores decide nothing."""
+        return bool(self.metrics.get(SEEN_ROWS))
 
     @classmethod
     def from_version(cls, version: Artifact) -> Scores:
         """Returns the scores that `version` was registered with."""
-        return cls(version.metrics, version.origin.get("score_digests", {}))
+        return cls(version.metrics, version.origin.get("score_digests", {}), version.origin.get("score_intervals", {}))
 
     def has(self, other: Scores) -> bool:
         """Whether all of the `other` scores are among these, with the same values and digests."""
@@ -70,10 +86,27 @@ class Evaluation:
     """Seconds since the epoch."""
     digests: Mapping[str, str] = field(default_factory=dict)
     """By metric, the digest of the rows and of how they were scored. Empty if they were not recorded."""
+    intervals: Intervals = field(default_factory=dict)
+    differences: Mapping[str, Intervals] = field(default_factory=dict)
+    """As in `Scores`."""
+    check: Literal["passed", "failed", "accepted"] | None = None
+    """The outcome, if the evaluation is a regression check. An acceptance is a copy of the check that has failed."""
+
+    @classmethod
+    def from_scores(cls, version: str, asked: str, scores: Scores, run: str) -> Evaluation:
+        return cls(
+            version,
+            asked,
+            dict(scores.metrics),
+            run,
+            digests=scores.digests,
+            intervals=scores.intervals,
+            differences=scores.differences,
+        )
 
     @property
     def scores(self) -> Scores:
-        return Scores(self.metrics, self.digests)
+        return Scores(self.metrics, self.digests, self.intervals, self.differences)
 
 
 class Evaluations:
@@ -83,9 +116,9 @@ class Evaluations:
         self._store = store
 
     def add(self, evaluation: Evaluation) -> None:
-        name = evaluation.version.partition("@")[0]
+        name, _, digits = evaluation.version.partition("@")
         content = {**asdict(evaluation), "time": round(time.time(), 3)}
-        key = f"artifacts/{name}/evaluations/{time.time_ns()}.json"
+        key = f"artifacts/{name}/evaluations/{time.time_ns()}-{digits}.json"
         for document_key, document in downgrade_evaluation(content, key).items():
             self._store.put(document_key, encode_document(document))
 
@@ -97,6 +130,17 @@ class Evaluations:
         """Like `history`, newest first and read lazily."""
         for key in reversed(list(self._store.list(f"artifacts/{name}/evaluations"))):
             yield self._read(key)
+
+    def of_version(self, ref: str) -> Iterator[Evaluation]:
+        """The evaluations of the version `ref`, newest first. A record whose key names another version is not read."""
+        name, _, digits = ref.partition("@")
+        for key in reversed(list(self._store.list(f"artifacts/{name}/evaluations"))):
+            named = _KEY_VERSION.search(key)
+            if named is not None and named[1] != digits:
+                continue
+            evaluation = self._read(key)
+            if evaluation.version == ref:
+                yield evaluation
 
     def _read(self, key: str) -> Evaluation:
         try:

@@ -11,7 +11,7 @@ from itertools import islice
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.store.artifacts.evaluations import Evaluations, Scores
+from lmray.store.artifacts.evaluations import SEEN_ROWS, Evaluations, Scores
 from lmray.store.artifacts.leases import list_served_versions
 from lmray.store.storage.store import Store
 
@@ -38,9 +38,8 @@ MAIN_METRICS = (
 )
 """The metrics that can be a version's main score, best first: a task's score, then a method's score, then a loss."""
 MAX_EVALUATIONS = 20
-"""How many of an artifact's latest evaluations a list reads. An endpoint may add an evaluation every hour."""
-SEEN_ROWS = "data.seen_rows"
-"""The metric of that name in `lmray.store.metrics.names`, which this package may not import."""
+"""How many of the latest evaluations are read: of an artifact by a list, and of each version by a promotion. An
+endpoint may add an evaluation every hour."""
 logger = get_logger(__name__)
 
 
@@ -70,6 +69,10 @@ class ScoreChange:
     """Whether the two scores are known to be of the same metric and the same rows, without `seen_rows`."""
     seen_rows: Mapping[str, int] = field(default_factory=dict)
     """By `NAME@VERSION`, how many of its scored rows a version was trained on, if any."""
+    interval: tuple[float, float] | None = None
+    """The 95 % confidence interval of the new score minus the old score, if they are comparable and have intervals."""
+    is_worse: bool = False
+    """Whether the new version's main score is worse than the old version's beyond `interval`."""
 
     def __str__(self) -> str:
         seen = [f"{ref} was trained on {count:,} of its scored rows" for ref, count in self.seen_rows.items()]
@@ -83,6 +86,10 @@ class ScoreChange:
         change = f"score: {self.old or 'no score'} ({self.old_version}) -> {new}"
         if self.old is None or self.new is None:
             return change
+        if self.interval is not None:
+            low, high = self.interval
+            difference = f"{self.new.value - self.old.value:+.3g} [{low:+.3g}, {high:+.3g}]"
+            return f"{change}, on the same rows; difference {difference}"
         if self.is_comparable:
             return f"{change}, on the same rows"
         if self.seen_rows:
@@ -92,6 +99,11 @@ class ScoreChange:
         if self.old.digest is None or self.new.digest is None:
             return f"{change}; not comparable: they may be of different rows, which were not recorded"
         return f"{change}; not comparable: they are of different rows, or were scored differently"
+
+
+def list_main_metrics(metrics: Mapping[str, float]) -> list[str]:
+    """Those of MAIN_METRICS that are finite in `metrics`, best first."""
+    return [score.metric for score in _list_main_scores([Scores(metrics)])]
 
 
 def choose_main_score(scores: Scores) -> MainScore | None:
@@ -109,48 +121,143 @@ def list_validation_scores(metrics: Iterable[str]) -> list[str]:
     return sorted((name for name in metrics if name.startswith("eval.") and name != "eval.seconds"), key=rank)
 
 
+@dataclass(frozen=True)
+class _Measurement:
+    """The scores that a version got at one time: at its registration, or in an evaluation."""
+
+    time: float
+    scores: Scores
+
+
 def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> ScoreChange | None:
-    """Chooses the scores to show when `new` replaces `old`. Returns None if neither version has a score.
-
-    Scores of the same rows are preferred, also if they are of later evaluations, such as a gate's. Raises ArtifactError
-    for a corrupt evaluation.
-    """
-    evaluations = list(islice(Evaluations(store).newest_first(new.name), MAX_EVALUATIONS))
-    seen: dict[tuple[str, MainScore], int] = {}
-
-    def list_scores(version: Artifact) -> list[MainScore]:
-        """The version's scores. Those that include seen rows come last."""
-        evaluated = [evaluation.scores for evaluation in evaluations if evaluation.version == version.ref]
-        measurements = [Scores.from_version(version), *evaluated]
-        for scores in measurements:
-            if count := scores.metrics.get(SEEN_ROWS):
-                seen.update({(version.ref, score): int(count) for score in _list_main_scores([scores])})
-        return sorted(_list_main_scores(measurements), key=lambda score: (version.ref, score) in seen)
-
-    def make_change(old_ref: str | None, before: MainScore | None, after: MainScore | None) -> ScoreChange:
-        shown = [(old_ref, before), (new.ref, after)]
-        seen_rows = {ref: count for (ref, score), count in seen.items() if (ref, score) in shown}
-        is_comparable = before is not None and after is not None and _has_same_rows(before, after) and not seen_rows
-        return ScoreChange(old_ref, before, new.ref, after, is_comparable, seen_rows)
-
-    new_scores = list_scores(new)
+    """Chooses the scores to show when `new` replaces `old`: the newest comparison on the same rows, or else each
+    version's main score. Returns None if neither version has a score. Raises ArtifactError for a corrupt evaluation."""
+    of_new = _read_measurements(store, new)
     if old is None or old.id == new.id:
-        return make_change(None, None, new_scores[0]) if new_scores else None
+        return _show_side_by_side(None, [], new.ref, of_new)
 
-    old_scores = list_scores(old)
-    pairs = [(before, after) for after in new_scores for before in old_scores if before.metric == after.metric]
+    of_old = _read_measurements(store, old)
+    comparisons = _list_comparisons(old.ref, of_old, new.ref, of_new)
+    if not comparisons:
+        return _show_side_by_side(old.ref, of_old, new.ref, of_new)
+
+    # A later look at the loss alone says nothing about the task's score, so it does not undo a worse score.
+    of_task = [change for change in comparisons if change.new is not None and not _is_loss(change.new.metric)]
+    return of_task[0] if of_task and of_task[0].is_worse else comparisons[0]
+
+
+def _read_measurements(store: Store, version: Artifact) -> list[_Measurement]:
+    """The scores of the version's registration, and then those of its latest evaluations, newest first."""
+    evaluations = islice(Evaluations(store).of_version(version.ref), MAX_EVALUATIONS)
+    evaluated = [_Measurement(evaluation.time, evaluation.scores) for evaluation in evaluations]
+    return [_Measurement(0.0, Scores.from_version(version)), *evaluated]
+
+
+def _list_comparisons(
+    old_ref: str, of_old: Sequence[_Measurement], new_ref: str, of_new: Sequence[_Measurement]
+) -> list[ScoreChange]:
+    """A comparison for each two measurements that share a score of the same unseen rows, newest first."""
+    of_old = [one for one in of_old if not one.scores.has_seen_rows]
+    of_new = [one for one in of_new if not one.scores.has_seen_rows]
+    has_task_score = any(not _is_loss(score.metric) for score in _list_main_scores([one.scores for one in of_new]))
+
+    pairs = [(before, after) for before in of_old for after in of_new]
+    pairs.sort(key=lambda pair: sorted((one.time for one in pair), reverse=True), reverse=True)
+    comparisons = []
     for before, after in pairs:
-        if _has_same_rows(before, after):
-            return make_change(old.ref, before, after)
-    if pairs:
-        return make_change(old.ref, *pairs[0])
+        shared = _find_shared_score(before.scores, after.scores)
+        if shared is None:
+            continue
+
+        old, new = shared
+        interval = _find_paired_interval(old_ref, old, new, of_new)
+        interval = interval or combine_intervals(new.metric, before.scores, after.scores)
+        is_main = not (has_task_score and _is_loss(new.metric))  # DPO, for one, raises the loss of a better model
+        is_worse = is_main and interval is not None and is_decline(new.metric, interval)
+        comparisons.append(ScoreChange(old_ref, old, new_ref, new, True, interval=interval, is_worse=is_worse))
+    return comparisons
+
+
+def _find_shared_score(before: Scores, after: Scores) -> tuple[MainScore, MainScore] | None:
+    """The best of MAIN_METRICS that both have of the same rows."""
+    old_scores = {(score.metric, score.digest): score for score in _list_main_scores([before])}
+    for new in _list_main_scores([after]):
+        if new.digest is not None and (new.metric, new.digest) in old_scores:
+            return old_scores[new.metric, new.digest], new
+    return None
+
+
+def _find_paired_interval(
+    old_ref: str, old: MainScore, new: MainScore, of_new: Sequence[_Measurement]
+) -> tuple[float, float] | None:
+    """The interval from a row-by-row comparison of these scores. It outlasts a repeated evaluation of one version."""
+    for measurement in of_new:
+        paired = measurement.scores.differences.get(old_ref, {}).get(new.metric)
+        if paired is None or measurement.scores.digests.get(new.metric) != new.digest:
+            continue
+        if paired["low"] <= new.value - old.value <= paired["high"] and paired["low"] < paired["high"]:
+            return paired["low"], paired["high"]
+    return None
+
+
+def combine_intervals(metric: str, before: Scores, after: Scores) -> tuple[float, float] | None:
+    """The interval of `after` minus `before` in `metric`, from each score's own interval (Newcombe 1998, method 10).
+
+    A score without an interval is taken to be as uncertain as the other score, since their rows are the same. Returns
+    None if neither score has an interval."""
+    margins = []
+    for scores in (before, after):
+        if (interval := scores.intervals.get(metric)) is not None:
+            value = scores.metrics[metric]
+            margins.append((value - interval["low"], interval["high"] - value))
+    if not margins:
+        return None
+
+    old_below, old_above = margins[0]
+    new_below, new_above = margins[-1]
+    difference = after.metrics[metric] - before.metrics[metric]
+    return difference - math.hypot(new_below, old_above), difference + math.hypot(new_above, old_below)
+
+
+def is_decline(metric: str, interval: tuple[float, float]) -> bool:
+    """Whether the whole `interval` of a difference in `metric`, one of MAIN_METRICS, is on the worse side of zero."""
+    low, high = interval
+    return low > 0 if _is_loss(metric) else high < 0
+
+
+def _is_loss(metric: str) -> bool:
+    """Of MAIN_METRICS, only the losses are better when they are lower."""
+    return metric.endswith("loss")
+
+
+def _show_side_by_side(
+    old_ref: str | None, of_old: Sequence[_Measurement], new_ref: str, of_new: Sequence[_Measurement]
+) -> ScoreChange | None:
+    """Each version's main score, in a metric that both versions have if there is one."""
+    old_scores = _count_seen_rows(of_old)
+    new_scores = _count_seen_rows(of_new)
     if not old_scores and not new_scores:
         return None
-    return make_change(old.ref, next(iter(old_scores), None), next(iter(new_scores), None))
+
+    pairs = [(old, new) for new in new_scores for old in old_scores if old.metric == new.metric]
+    same_rows = [(old, new) for old, new in pairs if new.digest is not None and old.digest == new.digest]
+    old, new = [*same_rows, *pairs, (next(iter(old_scores), None), next(iter(new_scores), None))][0]
+
+    seen_rows = {}
+    if old is not None and old_scores[old]:
+        seen_rows[old_ref] = old_scores[old]
+    if new is not None and new_scores[new]:
+        seen_rows[new_ref] = new_scores[new]
+    return ScoreChange(old_ref, old, new_ref, new, seen_rows=seen_rows)
 
 
-def _has_same_rows(before: MainScore, after: MainScore) -> bool:
-    return before.metric == after.metric and after.digest is not None and before.digest == after.digest
+def _count_seen_rows(measurements: Sequence[_Measurement]) -> dict[MainScore, int]:
+    """A version's scores, each with the number of its rows that the version was trained on. Fair scores come first."""
+    counts = dict.fromkeys(_list_main_scores([one.scores for one in measurements]), 0)
+    for one in measurements:
+        if one.scores.has_seen_rows:
+            counts |= dict.fromkeys(_list_main_scores([one.scores]), int(one.scores.metrics[SEEN_ROWS]))
+    return dict(sorted(counts.items(), key=lambda item: item[1] > 0))
 
 
 def _list_main_scores(measurements: Sequence[Scores]) -> list[MainScore]:
@@ -176,7 +283,8 @@ def find_main_scores(store: Store, versions: Sequence[Artifact]) -> dict[str, Ma
     name = versions[0].name
     try:
         for evaluation in islice(Evaluations(store).newest_first(name), MAX_EVALUATIONS):
-            if evaluation.version in scores and scores[evaluation.version] is None:
+            is_missing = evaluation.version in scores and scores[evaluation.version] is None
+            if is_missing and not evaluation.scores.has_seen_rows:
                 scores[evaluation.version] = choose_main_score(evaluation.scores)
             if all(scores.values()):
                 break
