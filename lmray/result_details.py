@@ -35,7 +35,7 @@ class Details:
     warnings: Sequence[str] = ()
     plan_warnings: Sequence[str] = ()
     leak_warnings: Sequence[str] = ()
-    """Those of `plan_warnings` that say why the model was trained on held-out rows."""
+    """Those of `plan_warnings` that are about held-out rows which the model was trained on."""
     failed: Sequence[str] = ()
     """Why a job has failed that has a result all the same, such as the errors of a pipeline's steps."""
     error: str = ""
@@ -107,6 +107,8 @@ class TrainingDetails(ModelDetails):
     early_stop: str = ""
     """When and why the training has stopped before its last step."""
     peak_memory_bytes_by_worker: Sequence[float] = ()
+    production: Json = field(default_factory=dict)
+    """Empty, or the `ProductionComparison` of `lmray.evaluate.production_report`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,6 +127,8 @@ class EvaluationDetails(Details):
     rows: int = 0
     seen_rows: Mapping[str, int] = field(default_factory=dict)
     """By target, how many of the rows it was trained on."""
+    left_out_rows: int = 0
+    """The further rows that are not scored, because a model was trained on them."""
     score_digests: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     versions: Mapping[str, str] = field(default_factory=dict)
     """The `NAME@VERSION` of each target that is an artifact, if the job has `tolerances`."""

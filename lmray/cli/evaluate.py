@@ -93,6 +93,10 @@ def evaluate(
     ] = None,
     seed: Annotated[int, typer.Option(help="With --review: seed for the left-right order.")] = 0,
     votes: Annotated[Path | None, typer.Option(help="Votes file from a review page, to add to the run.")] = None,
+    accept: Annotated[
+        str | None,
+        typer.Option(metavar="VERSION", help="Make the scores of a version's failed regression checks their baseline."),
+    ] = None,
     store: StoreOption = None,
     as_json: AsJson = False,
     trust_remote_code: TrustRemoteCode = False,
@@ -103,6 +107,8 @@ def evaluate(
         _write_review(review, out, store=store, seed=seed, max_examples=max_examples, as_json=as_json)
     elif votes is not None:
         _add_votes(votes, targets or [], store=store, as_json=as_json)
+    elif accept is not None:
+        _accept_regressions(accept, store=store, as_json=as_json)
     else:
         from lmray.cli.run import run_supervised
 
@@ -156,6 +162,18 @@ def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:
     if result.status == "succeeded" and as_json:  # otherwise the summary names it
         print_stderr(f"comparison: {result.run}/{RunFolder.COMPARISON}")
     print_result_and_exit(result, as_json=as_json)
+
+
+def _accept_regressions(ref: str, *, store: str | None, as_json: bool) -> None:
+    from lmray.evaluate.recheck import accept_regressions
+    from lmray.store.artifacts.artifact import Artifacts
+    from lmray.store.storage.store import open_store
+
+    accepted = accept_regressions(Artifacts(open_store(store)), ref)
+    version = accepted[0].version
+    checks = [Path(evaluation.run).name for evaluation in accepted]
+    text = f"{version}: its latest scores are now the baseline of {', '.join(checks)}"
+    emit({"version": version, "checks": checks}, text, as_json=as_json)
 
 
 def _write_review(

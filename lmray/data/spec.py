@@ -186,6 +186,9 @@ class DataSpec(ShortSection):
     bad_rows: BadRows = "error"
     """Handling of unreadable rows. `error` lists them and does not start the run. `skip` drops them, and lists them in
     the plan and the report."""
+    score_seen_rows: bool = False
+    """Also scores the validation rows that the model was trained on. Such a score passes no gate, and counts in no
+    comparison of versions. False: those rows are left out, and the job fails if too few remain."""
     train_fraction: Annotated[float, Field(gt=0.0, le=1.0)] = 1.0
     """Trains on this fraction of the training rows: whole groups by `eval.by`, else by prompt. A smaller fraction is a
     subset of a larger one, and the validation set stays the same."""

@@ -26,8 +26,12 @@ BASE = "base"
 """The target name of the base model."""
 SERVER_PREFIX = "server:"
 """Begins a target that is a chat server, whose fields follow like a task's."""
-DATA_OVERRIDES = {"data.bad_rows=skip": {"bad_rows": "skip"}, "data.over_long=drop": {"over_long": "drop"}}
-"""These may stand among the targets, since the errors of a bad row and of a long row suggest them."""
+DATA_OVERRIDES = {
+    "data.bad_rows=skip": {"bad_rows": "skip"},
+    "data.over_long=drop": {"over_long": "drop"},
+    "data.score_seen_rows=true": {"score_seen_rows": True},
+}
+"""These may stand among the targets, since the errors of bad, long and seen rows suggest them."""
 logger = get_logger(__name__)
 
 
@@ -107,8 +111,9 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         "targets": [{"label": label, **fields[target]} for label, target in zip(labels, named, strict=True)],
         "evaluate": {key: value for key, value in limits.items() if value is not None},
         "resources": {"gpus_per_worker": args.gpus or 0},
-        "unseen_by": _list_compared_with_production(named, saved),
     }
+    if not data.get("score_seen_rows"):
+        tree["unseen_by"] = _list_compared_with_production(named, saved)
     if not tasks and not sources:
         raise ConfigError("--data", "none given", hint="add `--data FILE`, or `--tasks` that bring their own data")
     with allow_plugins():

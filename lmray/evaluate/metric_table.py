@@ -91,4 +91,9 @@ def describe_seen(counts: Mapping[str, int], num_rows: int) -> list[str]:
 
 def list_seen_warnings(counts: Mapping[str, int], num_rows: int) -> list[str]:
     lines = describe_seen({label: count for label, count in counts.items() if count}, num_rows)
-    return [f"{line}; evaluate on a test file, or on the split of its training" for line in lines]
+    return [f"{line}, and they gate nothing" for line in lines]
+
+
+def describe_left_out(num_left_out: int, num_scored: int, models: str = "a model") -> str:
+    found = f"{models} was trained on {num_left_out:,} of the {num_left_out + num_scored:,} validation rows"
+    return f"{found}, so only the other {num_scored:,} are scored"

@@ -48,12 +48,12 @@ from lmray.evaluate.model_choice import (
     list_thinking_models,
     supply_trained_message,
 )
-from lmray.evaluate.recheck import resolve_versions
+from lmray.evaluate.recheck import find_versions, resolve_versions
 from lmray.evaluate.references import keep_references, select_few_shot_pool
 from lmray.evaluate.retention import check_retention, tokenize_retention
 from lmray.evaluate.retrieval import check_queries
 from lmray.evaluate.row_choice import choose_scored_rows
-from lmray.evaluate.seen_rows import count_seen, leave_out_seen
+from lmray.evaluate.seen_rows import LEFT_OUT, TrainedRows, count_seen, leave_out_seen, read_trained_by_label
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.episodes.chat import FEATURES
 from lmray.inference.output.responses import check_responses
@@ -96,32 +96,42 @@ class PreparedEvaluation:
     """Training examples, for few-shot prompts."""
     tokenizers: Mapping[str, PreTrainedTokenizerBase] = field(default_factory=dict)
     """The tokenizers that differ from `tokenizer`, by the label of their target."""
-    seen_rows: Mapping[str, int] = field(default_factory=dict)
-    """The number of held-out examples that each target was trained on, by label, where that is known."""
     context: int | None = None
     """The shortest context length of the local targets."""
+    num_left_out: int = 0
+    """The validation rows that are not in `held_out`, because a model was trained on them."""
+    trained: TrainedRows = field(default_factory=dict)
+    seen_rows: Mapping[str, int] = field(default_factory=dict)
+    """The number of held-out examples that each target was trained on, by label, where that is known."""
+    versions: Mapping[str, str] = field(default_factory=dict)
+    """The `NAME@VERSION` of each target that is an artifact, by label."""
 
     def for_target(self, label: str) -> PreparedEvaluation:
         """This with the tokenizer of the target `label`."""
         return replace(self, tokenizer=self.tokenizers.get(label, self.tokenizer))
 
 
-def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
-    """Resolves the models, reads the data, and chooses what `job` leaves open.
+def prepare_evaluation(job: EvaluateJob, rows: DatasetSplits | None = None) -> PreparedEvaluation:
+    """Resolves the models, reads the data unless its `rows` are given, and chooses what `job` leaves open.
 
     Raises:
-        DataError: There is no held-out data, or a row exceeds the context.
+        DataError: There is no held-out data, too little of it is unseen, or a row exceeds the context.
         ArtifactError: An adapter is unknown or does not match, or a loss is over another tokenizer.
         ConfigError: `data.max_length` exceeds a context length, or the engine cannot run the job.
     """
-    prepared = _prepare_targets(choose_scored_rows(job))
+    job = choose_scored_rows(job)
+    versions = find_versions(job)
+    trained = read_trained_by_label(job)
+    prepared = _prepare_targets(job, rows, trained)
+
     chosen = prepared.job.with_choices(replace(prepared.job.choices, are_made=True))
-    return replace(prepared, job=chosen)
+    seen_rows = count_seen(prepared.held_out.as_read or prepared.held_out.examples, trained)
+    return replace(prepared, job=chosen, trained=trained, seen_rows=seen_rows, versions=versions)
 
 
-def _prepare_targets(job: EvaluateJob) -> PreparedEvaluation:
+def _prepare_targets(job: EvaluateJob, rows: DatasetSplits | None, trained: TrainedRows) -> PreparedEvaluation:
     if job.evaluate.is_pooling:
-        return _prepare_retrieval(job)
+        return _prepare_retrieval(job, rows, trained)
     for target in job.targets:
         if target.server is not None:
             read_server_address(target.server, f"target `{target.label}`")
@@ -130,18 +140,22 @@ def _prepare_targets(job: EvaluateJob) -> PreparedEvaluation:
     base = find_job_model(job, adapters)
     models = {target.label: _resolve_model(job, target, base) for target in job.local_targets}
     if any(needs_head(job, model.folder) for model in (base, *models.values())):
-        return _prepare_with_embedders(job, base, models)
-    return _prepare_language_models(job, base, models)
+        return _prepare_with_embedders(job, base, models, rows, trained)
+    return _prepare_language_models(job, base, models, rows, trained)
 
 
 def _prepare_language_models(
-    job: EvaluateJob, base: ResolvedModel, resolved: Mapping[str, ResolvedModel]
+    job: EvaluateJob,
+    base: ResolvedModel,
+    resolved: Mapping[str, ResolvedModel],
+    rows: DatasetSplits | None,
+    trained: TrainedRows,
 ) -> PreparedEvaluation:
     """`resolved` has the model of each local target, by label."""
     check_no_prompts(job.model)
-    examples = DatasetSplits((), (), ())
+    examples = rows or DatasetSplits((), (), ())
     episode_task = find_episode_task(job.evaluate.tasks)
-    if job.data:
+    if job.data and rows is None:
         others = [task for task in job.evaluate.tasks if task.needs not in ("episodes", "own_loss", "model")]
         examples = read_examples(
             job.data,
@@ -151,7 +165,7 @@ def _prepare_language_models(
         )
         _warn_of_unread(job, examples, base)
         examples = keep_references(job.data_kind, job.evaluate.tasks, examples)
-        examples = leave_out_seen(job, examples)
+        examples = leave_out_seen(job, examples, trained)
     job, base, resolved = _turn_off_thinking(job, base, resolved, examples)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {}
@@ -204,11 +218,11 @@ def _prepare_language_models(
     if scored is not examples.eval:
         held_out = replace(held_out, as_read=examples.eval)
 
-    seen_rows = count_seen(job, examples.eval, models, found)
     pool = examples.train
     if any(target.num_fewshot for target in job.targets):
         pool = select_few_shot_pool(job.data_kind, pool)
-    prepared = PreparedEvaluation(job, base, models, tokenizer, held_out, pool, tokenizers, seen_rows, context)
+    num_left_out = examples.dropped.get(LEFT_OUT, 0)
+    prepared = PreparedEvaluation(job, base, models, tokenizer, held_out, pool, tokenizers, context, num_left_out)
     if "max_new_tokens" not in job.evaluate.model_fields_set:
         prepared = replace(prepared, job=choose_max_new_tokens(job, _measure_all_lengths(job, prepared), calls))
     if job.engine is not None:
@@ -250,7 +264,11 @@ def _drop_chosen_loss(job: EvaluateJob) -> EvaluateJob:
 
 
 def _prepare_with_embedders(
-    job: EvaluateJob, base: ResolvedModel, models: Mapping[str, ResolvedModel]
+    job: EvaluateJob,
+    base: ResolvedModel,
+    models: Mapping[str, ResolvedModel],
+    rows: DatasetSplits | None,
+    trained: TrainedRows,
 ) -> PreparedEvaluation:
     """For embedders that decide, beside any language models and servers. All get the same rows."""
     embedders = {label: model for label, model in models.items() if needs_head(job, model.folder)}
@@ -265,31 +283,34 @@ def _prepare_with_embedders(
             base = next(iter(language_models.values()))
             spec = job.model.model_copy(update={"source": base.source, "prompts": {}})
             of_others = of_others.model_copy(update={"model": spec})
-        prepared = _prepare_language_models(of_others, base, language_models)
+        prepared = _prepare_language_models(of_others, base, language_models, rows, trained)
         chosen = {"data": prepared.job.data, "evaluate": prepared.job.evaluate}
         if of_others.model is job.model:
             chosen["model"] = prepared.job.model
         job = job.model_copy(update=chosen).with_choices(prepared.job.choices)
     else:
-        prepared = _prepare_decision_rows(job, next(iter(embedders.values()), base))
-
-    examples = prepared.held_out.as_read or prepared.held_out.examples
-    seen_rows = {**prepared.seen_rows, **count_seen(job, examples, embedders, {})}
-    return replace(prepared, job=job, models={**prepared.models, **embedders}, seen_rows=seen_rows)
+        prepared = _prepare_decision_rows(job, next(iter(embedders.values()), base), rows, trained)
+    return replace(prepared, job=job, models={**prepared.models, **embedders})
 
 
-def _prepare_decision_rows(job: EvaluateJob, model: ResolvedModel) -> PreparedEvaluation:
+def _prepare_decision_rows(
+    job: EvaluateJob, model: ResolvedModel, examples: DatasetSplits | None, trained: TrainedRows
+) -> PreparedEvaluation:
     """The rows of a job without a local language model, as yet without its targets."""
     assert job.data is not None
-    examples = read_examples(job.data)
-    _warn_of_unread(job, examples, model)
-    examples = leave_out_seen(job, examples)
+    if examples is None:
+        examples = read_examples(job.data)
+        _warn_of_unread(job, examples, model)
+        examples = leave_out_seen(job, examples, trained)
     if not examples.eval:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
     check_group_columns(job, examples.eval)
     _check_few_shot(job)
-    return PreparedEvaluation(job, model, {}, None, EvalData(examples.eval, ()), examples.train)
+    num_left_out = examples.dropped.get(LEFT_OUT, 0)
+    return PreparedEvaluation(
+        job, model, {}, None, EvalData(examples.eval, ()), examples.train, num_left_out=num_left_out
+    )
 
 
 def _load_tokenizers(
@@ -373,7 +394,7 @@ def find_length_warning(prepared: PreparedEvaluation) -> str | None:
         lengths = replace(lengths, may_reason=True)
 
     # A chosen limit is not too high, and neither is one that may be for a long row that was left out as seen.
-    is_justified = job.unseen_by or has_key(job.choices.keys, "evaluate.max_new_tokens")
+    is_justified = job.unseen_by or prepared.num_left_out or has_key(job.choices.keys, "evaluate.max_new_tokens")
     longest_trained = job.evaluate.max_new_tokens if is_justified else 0
     return find_limit_warning(job.evaluate, lengths, longest_trained=longest_trained, flag="--max-new-tokens")
 
@@ -392,14 +413,15 @@ def _check_few_shot(job: EvaluateJob) -> None:
             raise ConfigError(f"target `{target.label}`", found, hint="remove `num_fewshot`")
 
 
-def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
+def _prepare_retrieval(job: EvaluateJob, examples: DatasetSplits | None, trained: TrainedRows) -> PreparedEvaluation:
     """The targets may have different tokenizers, but are all embedders or all rerankers."""
     assert job.data is not None
     base = find_job_model(job)
     task = require_pooling_task(base.folder, base.source)
-    examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")
-    _warn_of_unread(job, examples, base)
-    examples = leave_out_seen(job, examples)
+    if examples is None:
+        examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")
+        _warn_of_unread(job, examples, base)
+        examples = leave_out_seen(job, examples, trained)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
     for target in job.targets:
         if target.adapter or target.num_fewshot:
@@ -418,8 +440,7 @@ def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
     check_group_columns(job, examples.eval)
     check_queries(job.evaluate.tasks, examples, is_reranker=task == "rerank")
     held_out = EvalData(examples.eval, (), examples.train)
-    seen_rows = count_seen(job, examples.eval, models, {})
-    return PreparedEvaluation(job, base, models, None, held_out, (), seen_rows=seen_rows)
+    return PreparedEvaluation(job, base, models, None, held_out, (), num_left_out=examples.dropped.get(LEFT_OUT, 0))
 
 
 def _fit_engine(

@@ -10,8 +10,9 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import combinations
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -26,7 +27,7 @@ from lmray.errors import ArtifactError
 from lmray.evaluate.baselines import score_evaluation_baselines
 from lmray.evaluate.comparison import write_comparison
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
-from lmray.evaluate.confidence import reference_label, summarize_uncertainty
+from lmray.evaluate.confidence import deltas_json, reference_label, summarize_uncertainty
 from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.embedder_targets import needs_head
 from lmray.evaluate.engine import EngineRunner
@@ -52,7 +53,7 @@ from lmray.evaluate.prepare import (
     resolve_engine,
     select_shortest,
 )
-from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
+from lmray.evaluate.recheck import add_evaluation, check_regressions, pin_versions, resolve_versions
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
 from lmray.evaluate.review import KEY as REVIEW_KEY
 from lmray.evaluate.score_digests import hash_scores
@@ -78,7 +79,7 @@ from lmray.models.precision import resolve_dtype
 from lmray.result_details import EvaluationDetails
 from lmray.scheduling.resources.hardware import limit_onednn_cache
 from lmray.store.artifacts.artifact import Artifact
-from lmray.store.artifacts.evaluations import Scores
+from lmray.store.artifacts.evaluations import Intervals, Scores, negate_bounds, select_bounds
 from lmray.store.metrics.names import SEEN_ROWS
 from lmray.store.metrics.progress_state import with_label
 from lmray.store.run_folder import RunFolder
@@ -96,24 +97,36 @@ EvaluateFn = Callable[..., TargetResult]
 logger = get_logger(__name__)
 
 
+class Worker(Protocol):
+    """What scoring needs of a `RunContext`."""
+
+    @property
+    def device(self) -> str: ...
+
+    @property
+    def threads(self) -> int: ...
+
+    def report_progress(self, activity: str, done: int, total: int, /) -> None: ...
+
+
 def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation | None = None) -> Result:
     """Evaluate every target, resuming an interrupted attempt. Writes `job.yaml`, `answers-LABEL.jsonl`,
     `errors-LABEL.*`, `comparison.html` and finally `result.json` to the run folder. An earlier evaluation of that name
-    is archived.
+    is archived. The scores of a target that is a version are recorded with it.
 
     `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
     that others are compared with), `deltas` (differences with intervals, by label and metric), `intervals` (of each
     target's own scores, likewise), `judge` (a judge's summary), `score_digests` (by label and metric), `servers` (the
-    usage of chat servers, by label), the number of held-out `rows`, the `seen_rows` among them (by label) and, with
-    `tolerances`, `worse` (regressions, which fail the run). Unless `prepared` is given, raises the errors of
-    `prepare_evaluation`.
+    usage of chat servers, by label), the number of held-out `rows`, the `seen_rows` among them (by label), the
+    `left_out_rows` and, with `tolerances`, `worse` (regressions, which fail the run). Unless `prepared` is given,
+    raises the errors of `prepare_evaluation`.
     """
     started = time.time()
     torch.set_num_threads(ctx.threads)
     limit_onednn_cache()
-    artifact_versions = resolve_versions(job)
-    if prepared is None or artifact_versions:  # a stage may have moved since preparation
-        prepared = prepare_evaluation(pin_versions(job, artifact_versions))
+    checked = resolve_versions(job)
+    if prepared is None or checked:  # a stage may have moved since preparation
+        prepared = prepare_evaluation(pin_versions(job, checked))
 
     # A regression check finds its baseline by the job as it was asked, since a choice may follow the version.
     asked = job
@@ -125,24 +138,25 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     storage = open_run_storage(job)
     _set_aside_earlier(job, storage if storage.folder == ctx.folder else FolderRunStorage(ctx.folder))
     write_stored_job(ctx.folder, job, resumes=False)
-    pinned = pin_versions(job, artifact_versions)
+    pinned = pin_versions(job, prepared.versions)
     results = _evaluate_targets(pinned, prepared, ctx, ctx.folder)
     for label, target in results.items():
         save_completions(target.completions, completions_path(ctx.folder, label))
     if any(record.images for target in results.values() for record in target.completions):
         save_thumbnails(sample_evenly(prepared.held_out.examples, job.evaluate.max_examples), ctx.folder)
     details = _collect_details(pinned, prepared, results, ctx)
-    if artifact_versions:
+    scores = _collect_version_scores(prepared, results, details)
+    if checked:
         worse = check_regressions(
-            asked,
-            details.targets,
-            artifact_versions,
-            run=str(ctx.folder),
-            digests_by_label=details.score_digests,
-            score=partial(_score_version, job, ctx),
-            score_unseen=partial(_score_version, job, ctx),
+            asked, scores, checked, run=str(ctx.folder), score=partial(_score_version, pinned, ctx)
         )
-        details = replace(details, versions=dict(artifact_versions), worse=worse)
+        details = replace(details, versions=checked, worse=worse)
+    else:
+        for target in asked.targets:
+            if target.label in scores:
+                add_evaluation(
+                    asked, target, prepared.versions[target.label], scores[target.label], run=str(ctx.folder)
+                )
 
     seconds = time.time() - started
     metrics = {**details.targets[job.targets[-1].label], "run.seconds": round(seconds, 3)}
@@ -165,6 +179,7 @@ def _collect_details(
         targets={label: _collect_metrics(prepared, label, target) for label, target in results.items()},
         rows=len(prepared.held_out.examples),
         seen_rows=dict(prepared.seen_rows),
+        left_out_rows=prepared.num_left_out,
         reference=reference_label([*results]),
         intervals=uncertainty["intervals"],
         deltas=uncertainty["deltas"],
@@ -187,6 +202,30 @@ def _collect_details(
         groups=grouped.groups,
         group_problems=grouped.group_problems,
     )
+
+
+def _collect_version_scores(
+    prepared: PreparedEvaluation, results: Mapping[str, TargetResult], details: EvaluationDetails
+) -> dict[str, Scores]:
+    """By label, the scores of each target that is a version, with its differences from its artifact's other targets."""
+    versions = prepared.versions
+    differences: dict[str, dict[str, Intervals]] = {label: {} for label in versions}
+    for first, second in combinations(sorted(versions, key=lambda label: label != details.reference), 2):
+        is_same_artifact = versions[first].partition("@")[0] == versions[second].partition("@")[0]
+        if not is_same_artifact or versions[first] == versions[second]:
+            continue
+        if first == details.reference:
+            deltas = details.deltas[second]
+        else:
+            deltas = deltas_json({"base": results[first].task_scores, "other": results[second].task_scores})["other"]
+        differences[second][versions[first]] = select_bounds(deltas)
+        differences[first][versions[second]] = negate_bounds(deltas)
+
+    scores = {}
+    for label in versions:
+        intervals = select_bounds(details.intervals.get(label, {}))
+        scores[label] = Scores(details.targets[label], details.score_digests[label], intervals, differences[label])
+    return scores
 
 
 def _set_aside_earlier(job: EvaluateJob, storage: RunStorage) -> None:
@@ -266,17 +305,26 @@ def _identify_target(job: EvaluateJob, prepared: PreparedEvaluation, target: Tar
 
 
 def _score_version(
-    job: EvaluateJob, ctx: RunContext, target: Target, version: Artifact, unseen_by: tuple[str, ...] = ()
+    job: EvaluateJob, ctx: RunContext, target: Target, version: Artifact, unseen_by: tuple[str, ...]
 ) -> Scores:
-    """Scores `version` in place of `target`, for a regression check. The run's own files stay as they are."""
-    _free_models()
-    job = make_version_job(job, target, version).model_copy(update={"unseen_by": job.unseen_by + unseen_by})
-    prepared = prepare_evaluation(job)
-    job = prepared.job
-    with tempfile.TemporaryDirectory(prefix="lmray-baseline-") as folder:
-        results = _evaluate_targets(job, prepared, ctx, Path(folder))
+    """Scores `version` in place of `target`, for a regression check, and records that."""
+    job = make_version_job(job, next(one for one in job.targets if one.label == target.label), version)
+    prepared = prepare_evaluation(job.model_copy(update={"unseen_by": job.unseen_by + unseen_by}))
+    results = score_targets(prepared, ctx)
+
     label = job.targets[-1].label
-    return Scores(_collect_metrics(prepared, label, results[label]), _hash_results(job, prepared, results)[label])
+    intervals = summarize_uncertainty({label: results[label].task_scores})["intervals"][label]
+    digests = _hash_results(prepared.job, prepared, results)[label]
+    scores = Scores(_collect_metrics(prepared, label, results[label]), digests, select_bounds(intervals))
+    add_evaluation(job, job.targets[-1], version.ref, scores, run=str(ctx.folder))
+    return scores
+
+
+def score_targets(prepared: PreparedEvaluation, worker: Worker) -> dict[str, TargetResult]:
+    """Evaluates the targets within another run, whose own files stay as they are."""
+    _free_models()
+    with tempfile.TemporaryDirectory(prefix="lmray-baseline-") as folder:
+        return _evaluate_targets(prepared.job, prepared, worker, Path(folder))
 
 
 def _free_models() -> None:
@@ -285,7 +333,7 @@ def _free_models() -> None:
 
 
 def _evaluate_targets(
-    job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext, folder: Path
+    job: EvaluateJob, prepared: PreparedEvaluation, ctx: Worker, folder: Path
 ) -> dict[str, TargetResult]:
     """Evaluate every target, loading one model at a time, and a judge after them. Their outputs go to `folder`."""
     for judge in find_judges(job.evaluate.tasks):
@@ -337,7 +385,7 @@ def _evaluate_on_model(
     targets: Sequence[Target],
     job: EvaluateJob,
     prepared: PreparedEvaluation,
-    ctx: RunContext,
+    ctx: Worker,
     folder: Path,
 ) -> dict[str, TargetResult]:
     adapters = [find_target_adapter(job, target.adapter, resolved) for target in targets]
@@ -381,7 +429,7 @@ def _evaluate_on_model(
 
 
 def _evaluate_retrieval(
-    resolved: ResolvedModel, dtype: str, job: EvaluateJob, held_out: EvalData, ctx: RunContext, label: str
+    resolved: ResolvedModel, dtype: str, job: EvaluateJob, held_out: EvalData, ctx: Worker, label: str
 ) -> TargetResult:
     folder = resolved.folder
     opened = resolved.open(trust_remote_code=job.model.trust_remote_code)
@@ -394,7 +442,7 @@ def _evaluate_retrieval(
 
 
 def _evaluate_head(
-    resolved: ResolvedModel, dtype: str, job: EvaluateJob, held_out: EvalData, ctx: RunContext, label: str
+    resolved: ResolvedModel, dtype: str, job: EvaluateJob, held_out: EvalData, ctx: Worker, label: str
 ) -> TargetResult:
     """The embedder keeps its own prompts, whatever the job's `model` says, since its head was fitted with them."""
     folder = resolved.folder
@@ -420,7 +468,7 @@ def _evaluate_head(
 
 
 def _select_on_model(
-    job: EvaluateJob, prepared: PreparedEvaluation, resolved: ResolvedModel, adapters: Adapters, ctx: RunContext
+    job: EvaluateJob, prepared: PreparedEvaluation, resolved: ResolvedModel, adapters: Adapters, ctx: Worker
 ) -> Generator[EvaluateFn]:
     """Loads the model with all `adapters`, and activates one after the other."""
     dtype, _ = resolve_dtype(keep_merged_update(job.model.dtype, resolved.folder), ctx.device)
@@ -445,7 +493,7 @@ def _select_on_model(
 
 
 def _select_on_engine(
-    job: EvaluateJob, prepared: PreparedEvaluation, resolved: ResolvedModel, adapters: Adapters, ctx: RunContext
+    job: EvaluateJob, prepared: PreparedEvaluation, resolved: ResolvedModel, adapters: Adapters, ctx: Worker
 ) -> Generator[EvaluateFn]:
     """Selects one of `adapters` after the other on the job's engine. The tasks get a model without weights."""
     engine = resolve_engine(job)

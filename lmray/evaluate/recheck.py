@@ -1,49 +1,58 @@
-"""Regression checks: re-evaluates artifacts, such as the one in production, against their earlier evaluations.
+"""Records the evaluations of versions, and checks them for regressions.
 
-A version's weights never change, but data, libraries and machines do, and stages move. So a version is compared with
-its own first evaluation on the same rows. A new version is compared with the previously evaluated one, which is scored
-again if it has no scores of these rows.
+A version's weights never change, but data, libraries and machines do, and stages move. So a regression check compares a
+version with its own first check on the same rows. A new version is compared with the version that has passed last,
+which is scored again if it has no scores of these rows. A check that has failed is no baseline until it is accepted.
 """
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
 from lmray.components.tasks._judge.config import JudgeConfig
 from lmray.config import dump_for_run_key
-from lmray.errors import ConfigError, LmrayError, did_you_mean
+from lmray.errors import ArtifactError, ConfigError, LmrayError, did_you_mean
 from lmray.evaluate.versions import get_artifact_ref
 from lmray.job import EvaluateJob, Target
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores
-from lmray.store.metrics.names import SEEN_ROWS, get_metric
+from lmray.store.artifacts.fingerprints import read_trained_rows
+from lmray.store.audit.log import record
+from lmray.store.metrics.names import get_metric
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import open_store
+from lmray.store.storage.target import format_local_option
 from lmray.store.upgrade.sections import to_digest_form
 
 MAX_CLOCK_SKEW_S = 3600.0
 """Tolerated clock skew within a cluster."""
-ScoreFn = Callable[[Target, Artifact], Scores]
-"""Scores a version in place of a target of the job."""
-UnseenScoreFn = Callable[[Target, Artifact, tuple[str, ...]], Scores]
-"""The same, without the rows that the named versions were trained on."""
+ScoreFn = Callable[[Target, Artifact, tuple[str, ...]], Scores]
+"""Scores a version in place of a target of the job, without the rows that it or the named versions were trained on."""
 logger = get_logger(__name__)
 
 
+def find_versions(job: EvaluateJob) -> dict[str, str]:
+    """`NAME@VERSION` of each target that is an artifact, by label. Raises ArtifactError for an unknown artifact."""
+    artifacts = Artifacts(open_store(job.storage))
+    references = {target.label: get_artifact_ref(target) for target in job.targets}
+    return {label: artifacts.find(ref).ref for label, ref in references.items() if ref is not None}
+
+
 def resolve_versions(job: EvaluateJob) -> dict[str, str]:
-    """`NAME@VERSION` of each artifact target, by label; empty without `tolerances`. Raises ConfigError if no target is
-    an artifact, and ArtifactError for an unknown one."""
+    """`find_versions` for a regression check; empty without `tolerances`. Raises ConfigError if no target is an
+    artifact."""
     if not job.tolerances:
         return {}
-    artifacts = Artifacts(open_store(job.storage))
-    references = {target.label: ref for target in job.targets if (ref := get_artifact_ref(target)) is not None}
-    if not references:
+    versions = find_versions(job)
+    if not versions:
         hint = "name an adapter like `function-calls@production`"
         raise ConfigError("tolerances", "no target is an artifact, and only those have earlier evaluations", hint=hint)
-    return {label: artifacts.find(reference).ref for label, reference in references.items()}
+    return versions
 
 
 def pin_versions(job: EvaluateJob, versions: Mapping[str, str]) -> EvaluateJob:
@@ -60,7 +69,7 @@ class EvaluationStatus:
     version: str
     """`NAME@VERSION`."""
     last: Evaluation | None
-    """The latest evaluation with the same settings."""
+    """The latest regression check with the same settings."""
 
     def is_due(self, *, interval_s: float, now: float) -> bool:
         """Whether the last evaluation is missing or at least `interval_s` seconds old."""
@@ -76,39 +85,39 @@ def get_evaluation_statuses(job: EvaluateJob, *, now: float) -> list[EvaluationS
     for target in [item for item in job.targets if item.label in labels]:
         version = labels[target.label]
         settings = _settings_digest(job, target)
-        records = evaluations.newest_first(version.partition("@")[0])
-        matching = (item for item in records if (item.version, item.asked) == (version, settings))
+        matching = (item for item in evaluations.of_version(version) if item.check and item.asked == settings)
         last = next((item for item in matching if item.time < now + MAX_CLOCK_SKEW_S), None)
         statuses.append(EvaluationStatus(target.label, version, last))
     return statuses
 
 
 def add_evaluation(job: EvaluateJob, target: Target, version: str, scores: Scores, *, run: str) -> None:
-    """Adds the `scores` of `target`, which is `version`, to the artifact's history."""
-    evaluation = Evaluation(version, _settings_digest(job, target), dict(scores.metrics), run, digests=scores.digests)
-    Evaluations(open_store(job.storage)).add(evaluation)
+    """Adds the `scores` of `target`, which is `version`, to the artifact's history. A store that refuses this gets a
+    warning, since whoever may only read the registry may still evaluate."""
+    evaluation = Evaluation.from_scores(version, _settings_digest(job, target), scores, run)
+    try:
+        Evaluations(open_store(job.storage)).add(evaluation)
+    except (OSError, LmrayError) as error:
+        logger.warning(f"the scores of {version} are not recorded with it: {error}")
 
 
 def list_evaluations(job: EvaluateJob, version: Artifact) -> list[Evaluation]:
     """The evaluations of `version` with the settings of the job's last target, on any rows, oldest first."""
     settings = _settings_digest(job, job.targets[-1])
-    history = Evaluations(open_store(job.storage)).history(version.name)
-    return [item for item in history if item.version == version.ref and item.asked == settings]
+    newest_first = Evaluations(open_store(job.storage)).of_version(version.ref)
+    return [item for item in newest_first if item.asked == settings][::-1]
 
 
 def check_regressions(
     job: EvaluateJob,
-    metrics_by_label: Mapping[str, Mapping[str, float]],
+    scores_by_label: Mapping[str, Scores],
     pinned_versions: Mapping[str, str],
     *,
     run: str,
-    digests_by_label: Mapping[str, Mapping[str, str]] | None = None,
     score: ScoreFn | None = None,
-    score_unseen: UnseenScoreFn | None = None,
 ) -> list[str]:
-    """Record the metrics of the targets in `pinned_versions` (label -> `NAME@VERSION`). Describe each regression beyond
-    `job.tolerances`, and each comparison that cannot be made. `score` scores an earlier version on the job's rows.
-    If that version was trained on some of them, `score_unseen` scores both versions on the others.
+    """Records the scores of the targets in `pinned_versions` (label -> `NAME@VERSION`). Describes each regression
+    beyond `job.tolerances`, and each comparison that cannot be made. `score` scores a version on the job's rows.
     Raises ConfigError for a tolerance on a metric that was not evaluated."""
     evaluations = Evaluations(open_store(job.storage))
     messages = []
@@ -117,23 +126,53 @@ def check_regressions(
     history = {name: evaluations.history(name) for name in names}  # before this run adds to them
     for target in targets:
         version = pinned_versions[target.label]
-        metrics = metrics_by_label[target.label]
-        _check_tolerances(job.tolerances, metrics)
-        digests = (digests_by_label or {}).get(target.label, {})
-        current = Evaluation(version, _settings_digest(job, target), dict(metrics), run, digests=digests)
+        current = Evaluation.from_scores(version, _settings_digest(job, target), scores_by_label[target.label], run)
+        _check_tolerances(job.tolerances, current.metrics)
 
         baseline = _find_baseline(job, target, current, history[version.partition("@")[0]], score)
-        if score_unseen is not None and baseline.version != version and SEEN_ROWS in baseline.metrics:
-            baseline, metrics = _score_on_unseen_rows(job, target, current, baseline.version, score_unseen)
+        metrics = baseline.current or current.metrics
         worse = _find_regressions(job.tolerances, baseline.metrics, metrics)
-        evaluations.add(replace(current, worse=worse))
+        evaluations.add(replace(current, worse=worse, check="failed" if worse or baseline.problem else "passed"))
+
+        problems = []
         for name, earlier in worse.items():
             suffix = "" if baseline.version == version else f" with {baseline.version}"
-            messages.append(f"{version}: {name} is {metrics[name]:.4g}, was {earlier:.4g}{suffix}")
+            problems.append(f"{version}: {name} is {metrics[name]:.4g}, was {earlier:.4g}{suffix}")
         if baseline.problem:
-            hint = "to accept this version as the new baseline, run the job again"
-            messages.append(f"{version} cannot be compared with {baseline.version}: {baseline.problem}; {hint}")
+            problems.append(f"{version} cannot be compared with {baseline.version}: {baseline.problem}")
+        if problems:
+            place = f" --store {shlex.quote(job.storage)}" if job.storage else format_local_option()
+            problems[-1] += (
+                f"; to accept this as the new baseline: lmray evaluate --accept {version}{redact_urls(place)}"
+            )
+        messages += problems
     return messages
+
+
+def accept_regressions(artifacts: Artifacts, ref: str) -> list[Evaluation]:
+    """Makes the scores of each check that the version `ref` has failed last the baseline of that check.
+
+    Returns:
+        The checks that had failed.
+
+    Raises:
+        ArtifactError: The version is unknown, or fails no check.
+    """
+    version = artifacts.find(ref)
+    evaluations = Evaluations(artifacts.store)
+    latest: dict[str, Evaluation] = {}
+    for item in evaluations.of_version(version.ref):
+        if item.check is not None:
+            latest.setdefault(item.asked, item)
+
+    failed = [item for item in latest.values() if item.check == "failed"]
+    if not failed:
+        hint = "name the version that the check's message names, as NAME@VERSION"
+        raise ArtifactError(version.ref, "fails no regression check", hint=hint)
+    for item in failed:
+        evaluations.add(replace(item, worse={}, check="accepted"))
+        record(artifacts.store, "regression.accept", version.ref, run=item.run, earlier=dict(item.worse))
+    return failed
 
 
 def _pin_target(target: Target, version: str | None) -> Target:
@@ -148,6 +187,8 @@ def _settings_digest(job: EvaluateJob, target: Target) -> str:
     """Digest of the evaluation settings; independent of other targets and of tolerances."""
     fields = to_digest_form("jobs", dump_for_run_key(job))
     fields["evaluate"].pop("group_by", None)  # it changes no score, so the earlier evaluations stay the baseline
+    if fields["data"] is not None:
+        del fields["data"]["score_seen_rows"]  # the digest of a score tells its rows
     extra: list[int | str] = []
     if target.num_fewshot:
         extra.append(target.num_fewshot)
@@ -177,34 +218,39 @@ class _Baseline:
     version: str
     metrics: Mapping[str, float]
     problem: str = ""
+    current: Mapping[str, float] | None = None
+    """The metrics of the checked version on the rows of `metrics`, if those are fewer than the job's."""
 
 
 def _find_baseline(
     job: EvaluateJob, target: Target, current: Evaluation, history: list[Evaluation], score: ScoreFn | None
 ) -> _Baseline:
-    alike = [item for item in history if item.asked == current.asked]
+    usable = [item for item in history if item.check in ("passed", "accepted")]
+    alike = [item for item in usable if item.asked == current.asked]
     own = [item for item in alike if item.version == current.version]
     if own:
         metrics: dict[str, float] = {}
-        for item in reversed(own):  # the first evaluation wins
-            metrics |= _select_same_rows(item.scores, current)
+        for item in own:  # the first check wins, until a regression is accepted
+            same_rows = _select_same_rows(item.scores, current)
+            metrics = metrics | same_rows if item.check == "accepted" else same_rows | metrics
         if not metrics.keys() >= job.tolerances.keys():
             logger.warning(f"{current.version} has no earlier scores of these rows, so these become its baseline")
         return _Baseline(current.version, metrics)
 
     # Another data file or another kind of version changes the settings, and must not switch the check off.
-    is_new = all(item.version != current.version for item in history)
-    earlier = history if is_new and not alike else alike
+    checks = [item for item in history if item.version == current.version and item.check is not None]
+    is_unproven = not checks or checks[-1].check == "failed"
+    earlier = usable if is_unproven and not alike else alike
     versions = Artifacts(open_store(job.storage)).versions(current.version.partition("@")[0])
     registered = {version.ref: version for version in versions}
-    for item in reversed(earlier):
+    for item in reversed([item for item in earlier if item.version != current.version]):
         metrics = _select_same_rows(item.scores, current)
         if item.asked == current.asked and metrics.keys() >= job.tolerances.keys():
             return _Baseline(item.version, metrics)
         if score is not None and item.version in registered:
             return _score_baseline(job, target, current, registered[item.version], score)
 
-    if earlier and score is not None:
+    if earlier and earlier[-1].version != current.version and score is not None:
         return _Baseline(earlier[-1].version, {}, "it has no scores of these rows, and was removed")
     return _Baseline(current.version, {})
 
@@ -212,33 +258,29 @@ def _find_baseline(
 def _score_baseline(
     job: EvaluateJob, target: Target, current: Evaluation, version: Artifact, score: ScoreFn
 ) -> _Baseline:
+    """Scores the earlier `version`. If it has seen some of the rows, the checked version is scored without them too."""
     logger.info(f"{version.ref} has no scores of these rows, and is evaluated again")
+    artifacts = Artifacts(open_store(job.storage))
+    now = current.scores
     try:
-        metrics = _select_same_rows(score(target, version), current)
+        before = score(target, version, ())
+        is_comparable = before.select_comparable(now.digests).keys() >= job.tolerances.keys()
+        if not is_comparable and read_trained_rows(artifacts, [version.ref]).contents:
+            now = score(target, artifacts.find(current.version), (version.ref,))
     except LmrayError as error:
         return _Baseline(version.ref, {}, str(error))
 
+    metrics = before.select_comparable(now.digests)
+    problem = ""
     if missing := ", ".join(name for name in job.tolerances if name not in metrics):
-        return _Baseline(version.ref, metrics, f"its {missing} is over other tokens, unlike a score such as eval.f1")
-    return _Baseline(version.ref, metrics)
-
-
-def _score_on_unseen_rows(
-    job: EvaluateJob, target: Target, current: Evaluation, earlier: str, score: UnseenScoreFn
-) -> tuple[_Baseline, Mapping[str, float]]:
-    """The baseline `earlier` and the metrics of the current version, on the rows that neither was trained on."""
-    artifacts = Artifacts(open_store(job.storage))
-    both = (earlier, current.version)
-    try:
-        before = score(target, artifacts.find(earlier), both)
-        now = score(target, artifacts.find(current.version), both)
-    except LmrayError as error:
-        return _Baseline(earlier, {}, str(error)), current.metrics
-    return _Baseline(earlier, before.select_comparable(now.digests)), now.metrics
+        problem = f"its {missing} is over other tokens, unlike a score such as eval.f1"
+    return _Baseline(version.ref, metrics, problem, now.metrics)
 
 
 def _select_same_rows(scores: Scores, current: Evaluation) -> dict[str, float]:
     """Every score of an evaluation job has a digest, so a record without any matches only a caller that gives none."""
+    if scores.has_seen_rows:
+        return {}
     metrics = scores.metrics.items()
     return {name: value for name, value in metrics if scores.digests.get(name) == current.digests.get(name)}
 

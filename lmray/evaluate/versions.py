@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from lmray.component_types import TASKS
 from lmray.config import Document, decode, dump
 from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError
-from lmray.job import EvaluateJob, Target
+from lmray.job import EvaluateJob, Target, TrainJob
 from lmray.job.base import Choices
 from lmray.job.choices import spell_out
 from lmray.job.stored import keep_chosen_values, read_stored_job
@@ -15,7 +16,9 @@ from lmray.models.chat import HEAD_FILE, RECORDED_FIELDS
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
 from lmray.models.spec import ModelSpec
+from lmray.scheduling.resources.spec import ONE_WORKER, Resources
 from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.fingerprints import read_model_fingerprints
 from lmray.store.runs.storage import pull_run_folder
 from lmray.store.storage.store import open_store
 
@@ -26,17 +29,62 @@ BASE_SETTINGS: tuple[str, ...] = ("rope_scaling", *RECORDED_FIELDS)
 def get_artifact_ref(target: Target) -> str | None:
     """The artifact that `target` names; None for a folder or a base model."""
     if target.adapter is not None:
-        return None if Path(target.adapter).expanduser().is_dir() else target.adapter
+        return None if (Path(target.adapter).expanduser() / "adapter_config.json").is_file() else target.adapter
     if target.model is not None and target.model.startswith(ARTIFACT_PREFIX):
         return target.model.removeprefix(ARTIFACT_PREFIX)
     return None
+
+
+def list_trained_parts(job: EvaluateJob, target: Target) -> list[str | Path]:
+    """The versions and the folders that the local `target` is made of. Other models have no known training rows."""
+    parts: list[str | Path] = []
+    source = target.model or job.model.source
+    if source.startswith(ARTIFACT_PREFIX):
+        parts.append(source.removeprefix(ARTIFACT_PREFIX))
+    elif Path(source).expanduser().is_dir():
+        parts.append(Path(source).expanduser().resolve())
+
+    if target.adapter is not None:
+        parts.append(get_artifact_ref(target) or Path(target.adapter).expanduser().resolve())
+    return parts
+
+
+def make_training_evaluation(training: TrainJob, version: Artifact, resources: Resources) -> EvaluateJob:
+    """The job that scores `version` as the completed job `training`, which has made it, scores its result. It takes one
+    worker of `resources`."""
+    if SavedBase.needed_by(version):
+        target = Target(label="tuned", adapter=version.ref)
+    else:
+        target = Target(label="tuned", model=ARTIFACT_PREFIX + version.ref)
+
+    tasks = training.evaluate.tasks
+    data_kind = training.method.data_kind if training.data.eval else "answers"
+    if data_kind != "answers":  # the training has left out the tasks for which no row has a reference
+        tasks = tuple(task for task in tasks if any(map(task.reports, version.metrics)))
+    if training.data.eval and training.has_token_loss and not any(task.reports("eval.loss") for task in tasks):
+        tasks = (*tasks, TASKS.load("loss")())
+    args = training.evaluate.model_copy(update={"tasks": tasks})
+    if args.engine is not None and (not args.engine.supports_logprobs or any(task.needs == "model" for task in tasks)):
+        args = args.model_copy(update={"engine": None})  # in training, it only generates
+
+    one_worker = {"workers": ONE_WORKER, "rollout_workers": 0, "gpus_per_rollout_worker": None}
+    return EvaluateJob(
+        name=training.name,
+        storage=training.storage,
+        model=training.model.model_copy(update={"quantization": version.scored_quantization}),
+        data=spell_out(training.data) if training.data.eval else None,
+        targets=(Target(label="base"), target),
+        evaluate=args,
+        resources=resources.model_copy(update=one_worker),
+        data_kind=data_kind,
+    )
 
 
 def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> EvaluateJob:
     """The job that scores `version` as `job` scores `target`. The version is its last target, and runs on its own base
     model, with its own tokenizer. An embedder with a head keeps only the task `decision`. Raises ConfigError if the
     job's engine cannot run it."""
-    job = _fix_choices(job)
+    job = _keep_unseen_rows(_fix_choices(job))
     ref = get_artifact_ref(target)
     replaced_base = SavedBase.needed_by(Artifacts(open_store(job.storage)).find(ref)) if ref else None
     is_merged = target.adapter is None and replaced_base is not None
@@ -66,6 +114,17 @@ def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> Eva
         targets = (opponent.model_copy(update={"label": "base"}), scored.model_copy(update={"label": "version"}))
         model = job.model
     return job.model_copy(update={"model": model, "targets": targets, "tolerances": {}})
+
+
+def _keep_unseen_rows(job: EvaluateJob) -> EvaluateJob:
+    """`job`, which goes on leaving out the rows that its targets were trained on once it has other targets."""
+    if job.data is None:
+        return job
+    artifacts = Artifacts(open_store(job.storage))
+    parts = dict.fromkeys(part for target in job.local_targets for part in list_trained_parts(job, target))
+    trained = [str(part) for part in parts if read_model_fingerprints(artifacts, part)]
+    data = job.data.model_copy(update={"score_seen_rows": False})
+    return job.model_copy(update={"data": data, "unseen_by": tuple(dict.fromkeys([*job.unseen_by, *trained]))})
 
 
 def _fix_choices(job: EvaluateJob) -> EvaluateJob:

@@ -16,8 +16,9 @@ from lmray.models.spec import MODEL_PATH, ModelSpec
 from lmray.scheduling.resources.spec import Resources
 from lmray.store.metrics.names import get_metric
 
-UNSEEN_BY = "unseen_by"
-"""The field that the error names if too few rows remain."""
+UNSEEN_ROWS = "validation rows"
+"""The place that an error names if too few rows remain without the seen rows."""
+SEEN_ROWS_FIELD = "data.score_seen_rows"
 
 
 class Target(Config):
@@ -65,12 +66,12 @@ class EvaluateJob(Job):
     resources: Resources = Resources()
     """The hardware of the one worker that evaluates."""
     tolerances: dict[str, Annotated[float, Field(ge=0.0)]] = Field(default_factory=dict)
-    """Regression check: by metric, how much worse an artifact's version may be than in its first evaluation, in the
-    metric's unit. A new version is compared with the artifact's latest evaluation. Its metrics are then recorded in the
-    registry, and the run fails on a larger regression."""
+    """Regression check: by metric, how much worse an artifact's version may be than in its first check, in the metric's
+    unit. A new version is compared with the version that has passed last. The run fails on a larger regression, until
+    `lmray evaluate --accept` accepts it."""
     unseen_by: tuple[str, ...] = ()
-    """Versions, like `faq@production`, whose training rows are left out for all targets. The job fails if fewer than 30
-    rows and fewer than half remain. A gate sets this to compare with production."""
+    """Further versions, like `faq@production`, whose training rows are left out, as those of the targets are. A model
+    in its run's folder is named by its absolute path."""
     data_kind: DataKind = "answers"
     """Reads and splits the rows as a training does: `pairs` like DPO, `unpaired` like KTO, and `prompts` like GRPO. The
     chosen or desirable completion is the reference. Default: by the rows, or by the training that a step follows."""

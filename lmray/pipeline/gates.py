@@ -17,10 +17,10 @@ from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.component_types import TASKS
 from lmray.errors import CapacityError, ConfigError, LmrayError, OutOfMemoryError
-from lmray.evaluate.recheck import add_evaluation, list_evaluations
+from lmray.evaluate.recheck import list_evaluations
 from lmray.evaluate.versions import get_artifact_ref, make_version_job
 from lmray.job import EvaluateJob, FederateJob, Job, PipelineJob, SweepJob, SynthesizeJob, TrainJob
-from lmray.job.evaluate import UNSEEN_BY
+from lmray.job.evaluate import SEEN_ROWS_FIELD, UNSEEN_ROWS
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of
 from lmray.job.step_defaults import CHOSEN_TASKS, has_open_scores
@@ -89,6 +89,42 @@ def evaluate_gates(
     without it, only stored scores count. `seen_hint` says what to do if too few rows are unseen. Raises
     ScoringStoppedError."""
     parsed = [Gate.parse(gate) for gate in gates]
+    refused = _refuse_seen_rows(parsed, metrics, job, version)
+    fair = [gate for gate in parsed if gate.text not in refused]
+    verdicts = iter(_compare_scores(fair, metrics, job, artifact, digests, version, run, seen_hint))
+    return tuple(refused.get(gate.text) or next(verdicts) for gate in parsed)
+
+
+def _refuse_seen_rows(
+    gates: Sequence[Gate], metrics: Mapping[str, float], job: Job, version: str | None
+) -> dict[str, GateResult]:
+    """By its text, the refusal of each gate whose score counts rows that the model was trained on."""
+    num_seen = metrics.get(SEEN_ROWS)
+    if isinstance(job, SweepJob) and version is not None:  # a sweep's own metrics are only its objectives
+        num_seen = Artifacts(open_store(job.storage)).find(version).metrics.get(SEEN_ROWS)
+    if not num_seen:
+        return {}
+
+    hint = f"validate on other rows than the training's, and set `{SEEN_ROWS_FIELD}: false` in the step's job"
+    problem = f"was trained on {num_seen:,.0f} of its scored rows, and such a score gates nothing; hint: {hint}"
+    return {
+        gate.text: GateResult(gate.text, False, metrics.get(gate.metric), None, version or "the model", problem=problem)
+        for gate in gates
+        if is_of_validation_rows(job, gate.metric)
+    }
+
+
+def _compare_scores(
+    parsed: Sequence[Gate],
+    metrics: Mapping[str, float],
+    job: Job,
+    artifact: str | None,
+    digests: Mapping[str, str] | None,
+    version: str | None,
+    run: JobRunner | None,
+    seen_hint: str,
+) -> tuple[GateResult, ...]:
+    """`evaluate_gates` for scores of unseen rows."""
     wanted = {gate.production for gate in parsed if gate.production}
     production = find_production_version(job.storage, artifact) if artifact and wanted else None
     groups = GroupGates(job, metrics, run)
@@ -116,10 +152,8 @@ def evaluate_gates(
     of_rows = {name for name in wanted if is_score(name) and is_of_validation_rows(job, name)}
     unfair: set[str] = set()
     if _must_leave_out_seen(job, production, of_rows):
-        if SEEN_ROWS in metrics or SEEN_ROWS in production.metrics:
+        if SEEN_ROWS in production.metrics:
             unfair = (of_rows - measurable) & stored.keys()
-        if SEEN_ROWS in metrics:
-            unfair |= of_rows & measurable
     elif of_rows:
         found = f"{production.ref} in production has no fingerprints of its training rows"
         logger.warning(f"{found}, so the gate may score it on rows that it has seen, which would favor it")
@@ -153,7 +187,7 @@ def evaluate_gates(
         elif gate.production in measurable:
             verdict = replace(verdict, problem=comparison.problem)
         elif gate.production in unfair:
-            verdict = replace(verdict, problem=_describe_unfair(metrics, production, seen_hint))
+            verdict = replace(verdict, problem=_describe_unfair(production))
         elif is_score(gate.production):
             verdict = replace(verdict, problem=f"{NO_SCORE}; hint: {NO_SCORE_HINT}")
         if gate.in_every_group:
@@ -169,13 +203,10 @@ def _must_leave_out_seen(job: Job, production: Artifact, metrics: set[str]) -> b
     return has_fingerprints(open_store(job.storage), production)
 
 
-def _describe_unfair(metrics: Mapping[str, float], production: Artifact, seen_hint: str) -> str:
+def _describe_unfair(production: Artifact) -> str:
     """Why a score that only training measures is not compared, although the validation rows are the same."""
-    counts = f"{metrics.get(SEEN_ROWS, 0):,.0f} of the validation rows, and {production.ref} on"
-    found = f"the new version was trained on {counts} {production.metrics.get(SEEN_ROWS, 0):,.0f}"
-    reason = "no evaluation job can measure this score without those rows"
-    hint = f"remove their twins from the training data, so that later versions have seen none; then {seen_hint}"
-    return f"cannot be compared: {found}, and {reason}; hint: {hint}"
+    found = f"it was trained on {production.metrics[SEEN_ROWS]:,.0f} of its validation rows"
+    return f"cannot be compared: {found}, and no evaluation job can measure this score; hint: {NO_SCORE_HINT}"
 
 
 def suggest_unseen_rows(pipeline: PipelineJob, step: str, gates: Sequence[str]) -> str:
@@ -279,7 +310,7 @@ def _complete(
     try:
         return _score_again(job, registered, production, stored, wanted, run, as_trained=as_trained)
     except LmrayError as error:
-        if error.where == UNSEEN_BY:
+        if error.where == UNSEEN_ROWS:
             return replace(stored, problem=f"cannot be compared on so few unseen rows: {error.found}", lacks_rows=True)
         hint = "once that is mended, rerun the command; or remove the gate for one run"
         problem = f"cannot be scored on these rows: {redact_urls(str(error))}; {hint}"
@@ -310,8 +341,7 @@ def _score_again(
     of_production = quantize_as_trained(evaluation, production) if as_trained else evaluation
     candidate = stored.candidate
     found = dict(stored.production)
-    if not evaluation.unseen_by or SEEN_ROWS not in candidate.metrics:
-        found |= _find_evaluated(of_production, production, candidate.digests, only=wanted - stored.by_group)
+    found |= _find_evaluated(of_production, production, candidate.digests, only=wanted - stored.by_group)
     if wanted <= found.keys():
         return _Comparison(candidate, found)
 
@@ -319,7 +349,7 @@ def _score_again(
     missing = wanted - found.keys()
     differing = missing - scores.select_comparable(candidate.digests).keys()
     if differing and version is not None:
-        # The step's own scores may include seen rows, have no digests, or be of rows that have changed since.
+        # The step's own scores may count rows that production has seen, have no digests, or be of changed rows.
         again = score_version(evaluation, version, run, role="candidate")
         renewed = differing & again.digests.keys()
         metrics = {**candidate.metrics, **{name: again.metrics[name] for name in renewed}}
@@ -409,16 +439,6 @@ def _find_evaluated(
     """The comparable scores that `score_version` has stored before."""
     job = make_version_job(evaluation, evaluation.targets[-1], production)
     return {name: value for name, value in _find_stored(job, production, digests).items() if name in only}
-
-
-def record_evaluation(
-    job: EvaluateJob, metrics: Mapping[str, float], *, run: str, digests: Mapping[str, str] | None = None
-) -> None:
-    """Adds `metrics` to the evaluation history of the job's last target, for later pipelines to compare with."""
-    last = job.targets[-1]
-    if (ref := get_artifact_ref(last)) is not None:  # else it is a folder with an artifact's name
-        version = Artifacts(open_store(job.storage)).find(ref)
-        add_evaluation(job, last, version.ref, Scores(metrics, digests or {}), run=run)
 
 
 def _is_of_chosen_task(metric: str) -> bool:

@@ -7,16 +7,12 @@ from lmray.component_types import TASKS
 from lmray.components.methods.base import Method
 from lmray.context import Result
 from lmray.errors import OutOfMemoryError
-from lmray.evaluate.recheck import add_evaluation
-from lmray.evaluate.versions import make_version_job, replace_base
-from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, Target, TrainJob
-from lmray.job.choices import spell_out
-from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.evaluate.versions import make_training_evaluation, make_version_job, replace_base
+from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, TrainJob
 from lmray.models.saved import SavedBase
 from lmray.programs import JobRunner
 from lmray.result_details import EvaluationDetails, ModelDetails
 from lmray.scheduling.resources.hardware import is_out_of_memory
-from lmray.scheduling.resources.spec import ONE_WORKER
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.evaluations import Scores
 from lmray.store.storage.files import sha256_json
@@ -66,38 +62,19 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
     assert candidate is not None
     training = _get_training(complete_job(job))
     version = Artifacts(open_store(job.storage)).find(candidate)
-    model = training.model.model_copy(update={"quantization": version.scored_quantization})
-    if base := SavedBase.needed_by(version):
-        target = Target(label="tuned", adapter=candidate)
-        if isinstance(job, SweepJob) and job.base_model_key is not None:  # the winner may not have the job's model
-            model = replace_base(model, base)
-    else:
-        target = Target(label="tuned", model=ARTIFACT_PREFIX + candidate)
-
-    tasks = training.evaluate.tasks
-    data_kind = training.method.data_kind if training.data.eval else "answers"
-    if data_kind != "answers":  # the training has left out the tasks for which no row has a reference
-        tasks = tuple(task for task in tasks if any(map(task.reports, version.metrics)))
-    has_token_loss = training.has_token_loss or isinstance(job, FederateJob)
-    if training.data.eval and has_token_loss and not any(task.reports("eval.loss") for task in tasks):
-        tasks = (*tasks, TASKS.load("loss")())
-    args = training.evaluate.model_copy(update={"tasks": tasks})
-    if args.engine is not None and (not args.engine.supports_logprobs or any(task.needs == "model" for task in tasks)):
-        args = args.model_copy(update={"engine": None})  # in training, it only generates
-
-    one_worker = {"workers": ONE_WORKER, "rollout_workers": 0, "gpus_per_rollout_worker": None}
+    resources = training.resources
     if isinstance(job, FederateJob):
-        one_worker["gpus_per_worker"] = max(site.gpus for site in job.sites)
-    return EvaluateJob(
-        name=job.name,
-        storage=job.storage,
-        model=model,
-        data=spell_out(training.data) if training.data.eval else None,
-        targets=(Target(label="base"), target),
-        evaluate=args,
-        resources=training.resources.model_copy(update=one_worker),
-        data_kind=data_kind,
-    )
+        resources = resources.model_copy(update={"gpus_per_worker": max(site.gpus for site in job.sites)})
+        if training.data.eval and not any(task.reports("eval.loss") for task in training.evaluate.tasks):
+            args = training.evaluate.model_copy(update={"tasks": (*training.evaluate.tasks, TASKS.load("loss")())})
+            training = training.model_copy(update={"evaluate": args})  # a federation scores it with every method
+
+    training = training.model_copy(update={"name": job.name, "storage": job.storage})
+    evaluation = make_training_evaluation(training, version, resources)
+    base = SavedBase.needed_by(version)
+    if base and isinstance(job, SweepJob) and job.base_model_key is not None:  # the winner may not have the job's model
+        return evaluation.model_copy(update={"model": replace_base(evaluation.model, base)})
+    return evaluation
 
 
 def get_trained_quantization(version: Artifact) -> str | None:
@@ -124,8 +101,8 @@ def _get_training(job: Job) -> TrainJob:
 
 
 def score_version(evaluation: EvaluateJob, version: Artifact, run: JobRunner, *, role: str) -> Scores:
-    """Scores `version` in place of the last target of `evaluation`, as the run `PIPELINE.STEP.ROLE`, and adds the
-    scores to its history. Raises the errors of that job, and ScoringStoppedError."""
+    """Scores `version` in place of the last target of `evaluation`, as the run `PIPELINE.STEP.ROLE`.
+    Raises the errors of that job, and ScoringStoppedError."""
     prefix = evaluation.name
     if len(prefix) > MAX_PREFIX_CHARS:
         prefix = f"{prefix[: MAX_PREFIX_CHARS - 9]}-{sha256_json(prefix)[:8]}"
@@ -141,9 +118,7 @@ def score_version(evaluation: EvaluateJob, version: Artifact, run: JobRunner, *,
         raise ScoringStoppedError
     if job.unseen_by and (num_rows := EvaluationDetails.from_json(result.details).rows):
         logger.info(f"{prefix}: {version.ref} is scored on {num_rows:,} rows that neither version has seen")
-    scores = read_scores(job, result)
-    add_evaluation(job, job.targets[-1], version.ref, scores, run=result.run)
-    return scores
+    return read_scores(job, result)
 
 
 def read_scores(job: Job, result: Result) -> Scores:

@@ -336,7 +336,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     """The targets, the held-out data and the memory and time for generation."""
     from lmray.data.examples import read_examples
     from lmray.data.retrieval import read_retrieval_examples
-    from lmray.evaluate.metric_table import describe_seen
+    from lmray.evaluate.metric_table import describe_left_out, describe_seen
     from lmray.evaluate.program import find_length_warning, prepare_evaluation
     from lmray.evaluate.servers import list_server_targets
     from lmray.models.pooling.spec import require_pooling_task
@@ -375,6 +375,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
         f"data       {held_out} held out, {num_generated} completions for {tasks}"
         if job.data
         else f"data       from {tasks}",
+        *([f"seen       {describe_left_out(prepared.num_left_out, held_out)}"] if prepared.num_left_out else []),
         *(f"seen       {line}" for line in describe_seen(prepared.seen_rows, held_out)),
         *([f"engine     {job.engine.name}, started once for each model"] if job.engine else []),
         *([f"warning    {skipped}"] if skipped else []),

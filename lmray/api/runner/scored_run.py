@@ -36,6 +36,7 @@ from lmray.store.storage.store import Store
 from lmray.store.upgrade.scoring import explain_other_rows
 from lmray.train.planning.prepare import read_job_examples
 from lmray.train.planning.references import select_references, select_scored
+from lmray.train.planning.unseen_validation import leave_out_seen
 
 ANSWERS = completions_path(Path(), "tuned").name
 TASKS_ALLOWED = "a version with a task that scores its answers, such as `accuracy`, `decision`, `json_match` or `rouge`"
@@ -51,6 +52,8 @@ class ScoredRun:
     metrics: Mapping[str, float]
     digests: Mapping[str, str]
     """The digest of each score. Empty if the run has not recorded them."""
+    parents: Sequence[str] = ()
+    """The versions that the run continues. It has not scored the rows that they were trained on."""
 
 
 class _ChangedDataError(DataError):
@@ -76,7 +79,7 @@ def find_scored_run(store: Store, version: Artifact) -> ScoredRun:
             continue
 
         # A trial names no version, and shares its run key with the trials that only quantize it otherwise.
-        run = ScoredRun(place, result["metrics"], details.score_digests)
+        run = ScoredRun(place, result["metrics"], details.score_digests, details.parents)
         registered = (result.get("artifact") or "").partition("@")[2]  # a later ending may have used another name
         if version.ref.endswith(f"@{registered}") or (not registered and _has_same_scores(run, version)):
             return run
@@ -114,7 +117,7 @@ def open_scored_rows(store: Store, run: ScoredRun, *, takes_images: bool) -> Ite
         DataError: Its data is gone, or has changed.
     """
     records = _read_answers(store, run)
-    job = _read_job(store, run)
+    job = _read_job(store, run).model_copy(update={"storage": store.location})  # the store may have moved
     tasks = [task for task in job.evaluate.tasks if _scores_text(task) and any(map(task.reports, run.metrics))]
     if not tasks:
         names = ", ".join(f"`{task.name}`" for task in job.evaluate.tasks)
@@ -206,7 +209,7 @@ def _read_rows(
     job: TrainJob, run: ScoredRun, tasks: Sequence[Task], records: Sequence[CompletionRecord], *, takes_images: bool
 ) -> ScoredRows:
     splits = read_job_examples(job, takes_images=takes_images)
-    validation = splits.eval
+    validation = leave_out_seen(job, splits, run.parents).eval
     held_out = select_scored(job, validation, select_references(job, validation))
     examples = sample_evenly(held_out, job.evaluate.max_examples)
 

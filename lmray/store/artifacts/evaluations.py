@@ -36,6 +36,16 @@ def make_digest(inputs: object) -> str:
     return sha256_json(inputs)[:16]
 
 
+def select_bounds(intervals: Intervals) -> dict[str, dict[str, float]]:
+    """What the registry keeps of the `intervals` or the `deltas` of a result."""
+    return {name: {"low": interval["low"], "high": interval["high"]} for name, interval in intervals.items()}
+
+
+def negate_bounds(differences: Intervals) -> dict[str, dict[str, float]]:
+    """The intervals of `differences`, as the other model sees them."""
+    return {name: {"low": -interval["high"], "high": -interval["low"]} for name, interval in differences.items()}
+
+
 @dataclass(frozen=True)
 class Scores:
     """The metrics of one model, and for each score a digest of what the score was measured on."""

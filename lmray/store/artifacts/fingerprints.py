@@ -13,6 +13,7 @@ from pathlib import Path
 
 from lmray.errors import ArtifactError
 from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.run_folder import RunFolder
 from lmray.store.storage.store import Store
 
 FINGERPRINTS_FILE = "fingerprints.bin"
@@ -66,6 +67,20 @@ def read_trained_rows(artifacts: Artifacts, refs: Iterable[str]) -> TrainedRows:
         elif version.run_key:  # an imported model is a base model like any other
             unknown.append(version.ref)
     return TrainedRows(tuple(contents), tuple(unknown))
+
+
+def read_model_fingerprints(artifacts: Artifacts, model: str | Path) -> list[bytes]:
+    """The stored fingerprints of all that `model`, a version or a folder in its run's folder, was trained on."""
+    if isinstance(model, str):
+        return list(read_trained_rows(artifacts, [model]).contents)
+
+    own = read_run_fingerprints(model.resolve())
+    if own is None:
+        return []
+    run = RunFolder(model.resolve().parent)
+    details = run.read_result(hint="run its job again").get("details", {}) if run.is_finished else {}
+    parents = [parent for parent in details.get("parents", ()) if _is_registered(artifacts.store, parent)]
+    return [own, *read_trained_rows(artifacts, parents).contents]
 
 
 def has_fingerprints(store: Store, version: Artifact) -> bool:

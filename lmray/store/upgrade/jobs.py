@@ -92,10 +92,13 @@ def upgrade_values(part: str, values: Mapping[str, Any]) -> tuple[Tree, list[str
     fill_in_defaults(part, upgraded)
     written = list(_list_written(part, upgraded))
 
-    # Every record spelled out this default. Today it is a user's choice, which opens their files to the whole machine.
     for _, section, fields in walk_sections(part, upgraded):
+        # Every record spelled out this default. Today it is a user's choice, which opens their files to the machine.
         if section.name == "Http" and not fields["require_api_key"]:
             fields["require_api_key"] = None
+        # A training validated on all rows, and its stored losses are of those rows.
+        if section.name == "jobs.train" and isinstance(fields.get("data"), dict):
+            fields["data"]["score_seen_rows"] = True
     return upgraded, written
 
 

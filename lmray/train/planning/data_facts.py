@@ -24,6 +24,7 @@ from lmray.data.replay import ReplaySample, describe_replay
 from lmray.data.sources.sampling import SAMPLE_HINT
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
+from lmray.evaluate.metric_table import describe_left_out
 from lmray.inference.output.responses import HINT as RESPONSE_HINT
 from lmray.inference.output.responses import find_response_problem, find_response_warning
 from lmray.inference.protocol.tool_formats import get_tool_format
@@ -287,10 +288,14 @@ def _describe_empty_rows(findings: Mapping[str, Any], dropped: Mapping[str, int]
 
 
 def describe_overlap(findings: Mapping[str, Any] | None) -> Iterator[str]:
-    if findings is not None and findings["overlap"]:
-        hint = "their scores will be too good"
-        if findings.get("is_split_by_position"):
-            hint = "`data.eval.by_content=true` keeps such rows on one side"
+    if findings is None:
+        return
+    split_hint = "`data.eval.by_content=true` keeps such rows on one side"
+    if left_out := findings.get("seen"):
+        found = describe_left_out(left_out["rows"], left_out["scored"], left_out["by"])
+        yield f"{found}; {split_hint}" if findings.get("is_split_by_position") else found
+    if findings["overlap"]:
+        hint = split_hint if findings.get("is_split_by_position") else "their scores will be too good, and gate nothing"
         yield f"{findings['overlap']} validation rows have a prompt that also occurs in training; {hint}"
 
 

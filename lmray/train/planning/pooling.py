@@ -28,6 +28,7 @@ from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import read_pooling_spec, require_pooling_task
 from lmray.train.planning.row_counts import count_rows
+from lmray.train.planning.unseen_validation import leave_out_seen
 
 MIN_BATCH_SIZE = 16
 HEAD_ROWS = 100_000
@@ -53,6 +54,7 @@ def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
     tokenizer = load_tokenizer(model.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
     encoder = TextEncoder(read_pooling_spec(model.folder, task, job.model, may_quantize=True), tokenizer)
     examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")
+    examples = leave_out_seen(job, examples, model.parents)
     check_tasks(job.evaluate.tasks, examples.eval)
     check_group_columns(job, examples.eval)
     max_length = min(job.data.max_length, encoder.spec.max_length)

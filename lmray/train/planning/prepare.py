@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from lmray.components.methods.atp import Atp
 from lmray.components.methods.base import DataKind
 from lmray.components.rewards._episodes import check_environment_rewards
 from lmray.config import dump
@@ -63,6 +62,7 @@ from lmray.train.planning.pooling import prepare_pooling
 from lmray.train.planning.references import drop_unscorable_tasks, select_references, select_scored
 from lmray.train.planning.row_counts import count_rows
 from lmray.train.planning.teacher import PreparedTeacher, prepare_teacher
+from lmray.train.planning.unseen_validation import leave_out_seen, searches_training_rows
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedTokenizerBase
@@ -162,7 +162,8 @@ class PreparedTraining:
 def hash_preparation_inputs(job: TrainJob) -> str:
     """Digest of the inputs of `prepare_training`; jobs with the same digest can share its result."""
     parts = [dump(section) for section in (job.model, job.data, job.method, *job.evaluate.tasks)]
-    return sha256_json([parts, job.storage, job.adapter.virtual_tokens, job.train.seed])
+    initial_adapter = getattr(job.adapter, "init_from", None)
+    return sha256_json([parts, job.storage, job.adapter.virtual_tokens, initial_adapter, job.train.seed])
 
 
 def prepare_training(job: TrainJob) -> PreparedTraining:
@@ -185,6 +186,7 @@ def _prepare(job: TrainJob) -> PreparedTraining:
 
     data_kind = job.method.data_kind
     examples = read_job_examples(job, takes_images=model.find_image_processor(trust_remote_code=trust_remote_code))
+    examples = leave_out_seen(job, examples, model.parents)
     references = select_references(job, examples.eval)
     scored = select_scored(job, examples.eval, references)
     check_tasks(drop_unscorable_tasks(job, has_references=bool(references)).evaluate.tasks, scored)
@@ -287,7 +289,7 @@ def _prepare_examples(
 
     sequences = _make_sequences(job, train)
     search_sequences = None
-    if _searches_training_rows(job):
+    if searches_training_rows(job):
         search_sequences = sequences
     elif len(search.examples):
         search_sequences = _make_sequences(job, search)
@@ -403,16 +405,12 @@ def _encode_pairs(
     return drop_incomplete_pairs(sides.attach_labels(tokenize_cached(tokenizer, sides, options)))
 
 
-def _searches_training_rows(job: TrainJob) -> bool:
-    return isinstance(job.method, Atp) and job.method.searches_training_rows
-
-
 def _reserve_search_data(
     job: TrainJob, train: TokenizedData, examples: DatasetSplits
 ) -> tuple[TokenizedData, TokenizedData, np.ndarray]:
     """Splits `train` into disjoint training and mask search data, and returns the rows dropped from both because they
     are in the validation set. The search data is empty if the method reserves none."""
-    if not job.method.reserved_fraction and not _searches_training_rows(job):
+    if not job.method.reserved_fraction and not searches_training_rows(job):
         return train, TokenizedData(TokenTable([])), NO_INDICES
 
     rows, _ = deduplicate(examples.train)

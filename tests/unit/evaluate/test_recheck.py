@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from lmray.cli.app import app
 from lmray.cli.run import EXIT_CODES
 from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate import program
-from lmray.evaluate.recheck import check_regressions, get_evaluation_statuses, resolve_versions
+from lmray.evaluate.recheck import (
+    accept_regressions,
+    add_evaluation,
+    check_regressions,
+    get_evaluation_statuses,
+    resolve_versions,
+)
 from lmray.job import EvaluateJob, load
 from lmray.models.loading.source import find_model
 from lmray.store.artifacts.artifact import Artifacts
@@ -56,7 +65,13 @@ def job(tiny_model, tiny_data, tmp_path):
 
 def find_regressions(job: EvaluateJob, loss: float, *, f1: float = 0.5) -> list[str]:
     """The regressions reported for an evaluation with these metrics."""
-    return check_regressions(job, {"production": {"eval.loss": loss, "eval.f1": f1}}, resolve_versions(job), run="run")
+    return check_regressions(
+        job, {"production": Scores({"eval.loss": loss, "eval.f1": f1})}, resolve_versions(job), run="run"
+    )
+
+
+def accept(job: EvaluateJob, ref: str) -> None:
+    accept_regressions(Artifacts(open_store(job.storage)), ref)
 
 
 def test_unchanged_metrics_succeed_and_a_regression_fails(job, register, tmp_path, monkeypatch):
@@ -79,7 +94,8 @@ def test_unchanged_metrics_succeed_and_a_regression_fails(job, register, tmp_pat
     third = run()
     loss = first.metrics["eval.loss"]
     assert third.status == "failed"
-    assert third.details["worse"] == [f"{version}: eval.loss is {loss + 0.2:.4g}, was {loss:.4g}"]
+    (message,) = third.details["worse"]
+    assert message.startswith(f"{version}: eval.loss is {loss + 0.2:.4g}, was {loss:.4g}; ")
     assert json.loads((run_folder(job()) / "result.json").read_text())["status"] == "failed"
     found = Evaluations(open_store(str(tmp_path / "store"))).history("helper")
     assert [one.version for one in found] == [version] * 3
@@ -110,28 +126,30 @@ def test_example_job_runs_and_exits_with_1_on_regression(register, tiny_model, t
 def test_the_previous_version_is_scored_again_on_new_rows(job, register, has_digests):
     scored = []
 
-    def score(target, version):
+    def score(target, version, unseen_by):
         scored.append(version.ref)
         return Scores({"eval.loss": 0.3}, {"eval.loss": "easy"})
 
     def check(loss, rows):
-        metrics = {"production": {"eval.loss": loss}}
-        digests = rows and {"production": {"eval.loss": rows}}
-        return check_regressions(
-            job(), metrics, resolve_versions(job()), run="run", digests_by_label=digests, score=score
-        )
+        scores = Scores({"eval.loss": loss}, {"eval.loss": rows} if rows else {})
+        return check_regressions(job(), {"production": scores}, resolve_versions(job()), run="run", score=score)
 
     first = register(1)
     check(6.0, "hard" if has_digests else None)
-    register(2)
+    second = register(2)
     (message,) = check(4.7, "easy")
     assert "4.7" in message and "0.3" in message and scored == [first]
-    assert check(9.0, "harder") == [], "harder rows are no regression"
+    assert len(check(9.0, "harder")) == 1, "other rows do not clear a regression"
+    accept(job(), second)
+    assert check(9.0, "harder") == []
+    assert check(19.0, "hardest") == [], "harder rows are no regression"
     assert len(check(9.5, "harder")) == 1
 
-    register(3)
+    third = register(3)
     (message,) = check(0.1, "other tokens")
     assert "cannot be compared" in message
+    assert check(0.1, "other tokens") == [message]
+    accept(job(), third)
     assert check(0.1, "other tokens") == [], "as its hint says"
 
 
@@ -143,13 +161,41 @@ def test_version_is_compared_with_its_first_evaluation(job, register):
     assert len(find_regressions(job(), float("nan"))) == 1
 
 
-def test_new_version_is_compared_with_its_predecessor_and_then_itself(job, register):
+def test_a_new_version_fails_until_the_command_in_its_message_accepts_it(job, register):
     first = register(1)
     find_regressions(job(), 2.0)
     register(2)
     [message] = find_regressions(job(), 2.5)
     assert "eval.loss is 2.5, was 2" in message and f"with {first}" in message
-    assert find_regressions(job(), 2.5) == [], "reported once, then it is the baseline"
+    assert find_regressions(job(), 2.5) == [message]
+
+    third = register(3)
+    [message] = find_regressions(job(), 2.5)
+    assert f"with {first}" in message, "a version that has failed is no baseline"
+
+    command = shlex.split(message.partition(": lmray ")[2])
+    assert CliRunner().invoke(app, command).exit_code == 0
+    assert find_regressions(job(), 2.55) == []
+    with pytest.raises(ArtifactError, match="fails no regression check"):
+        accept(job(), third)
+
+    assert len(find_regressions(job(), 3.0)) == 1
+    accept(job(), third)
+    assert find_regressions(job(), 3.05) == []
+
+
+def test_an_evaluation_without_tolerances_neither_clears_a_regression_nor_is_a_baseline(job, register):
+    register(1)
+    find_regressions(job(), 2.0)
+    second = register(2)
+    plain = job(tolerances={})
+    for _ in range(2):
+        add_evaluation(plain, plain.targets[0], second, Scores({"eval.loss": 2.5}), run="run")
+        assert len(find_regressions(job(), 2.5)) == 1
+
+    add_evaluation(plain, plain.targets[0], second, Scores({"eval.loss": 2.5}), run="run")
+    (status,) = get_evaluation_statuses(job(), now=2**40)
+    assert status.last is not None and status.last.worse
 
 
 def test_evaluation_is_due_without_a_recent_record(job, register, monkeypatch):

@@ -1,6 +1,7 @@
-"""A version remembers its training rows, and every plan and score counts the validation rows among them."""
+"""A version remembers its training rows, and no score counts a validation row among them."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -14,9 +15,13 @@ from lmray.job import TrainJob
 from lmray.launcher.removal.artifacts import plan_removal, remove
 from lmray.launcher.removal.run_files import list_kept_files
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.evaluations import Evaluations
 from lmray.store.artifacts.fingerprints import get_fingerprints_key, read_trained_rows
+from lmray.store.artifacts.overview import compare_main_scores
 from lmray.store.storage.store import open_store
+from lmray.store.upgrade.jobs import upgrade_job
 from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 from tests.support.in_process import run_in_process
 
 
@@ -50,28 +55,52 @@ def make_evaluation(targets, data, **options):
     return make_job(EvaluateCommand(targets, "loss", [data], **options))
 
 
-def test_plans_and_scores_count_the_rows_of_a_version_and_of_its_parent(make_training, write, artifacts):
+def test_no_score_counts_the_rows_of_a_version_or_of_its_parent(make_training, write, artifacts):
     first = run_in_process(make_training("first", range(10)))
-    held_out = {"sources": [{"source": write(range(7, 12))}]}
-    job = make_training("second", range(11, 20), held_out, adapter={"name": "lora", "init_from": first.artifact})
-
-    plan = make_plan(job)
-    assert any(line.startswith("seen") and "4 of 5" in line for line in plan.lines())
-    assert any("3 of 5" in warning and first.artifact in warning for warning in plan.warnings)
+    held_out = {"sources": [{"source": write(range(7, 17))}]}
+    job = make_training("second", range(16, 25), held_out, adapter={"name": "lora", "init_from": first.artifact})
+    assert any("4 of the 10" in warning and first.artifact in warning for warning in make_plan(job).warnings)
 
     second = run_in_process(job)
     version = artifacts.find(second.artifact)
-    assert second.metrics["data.seen_rows"] == version.metrics["data.seen_rows"] == 4
-    assert "4 of the 5" in (Path(second.run) / "report.html").read_text()
+    assert "data.seen_rows" not in second.metrics
     assert len(artifacts.store.get(get_fingerprints_key(version))) == 9 * 8
     assert not any("fingerprint" in name for name in version.files)
     assert list_kept_files(artifacts.store, "second") == []
 
-    targets = ["base", first.artifact, f"{first.run}/adapter", "faq"]
-    result = run_in_process(make_evaluation(targets, write(range(5, 25))))
-    assert list(result.details["seen_rows"].values()) == [5, 5, 14]
-    assert result.metrics["data.seen_rows"] == 14
-    assert "14 of the 20" in (Path(result.run) / "comparison.html").read_text()
+    # The folder's run knows its parent too, so the rows that remain are the validation rows of the training.
+    result = run_in_process(make_evaluation(["base", f"{second.run}/adapter"], write(range(7, 17))))
+    assert (result.details["rows"], result.details["left_out_rows"]) == (6, 4)
+    assert result.details["score_digests"]["second"]["eval.loss"] == version.origin["score_digests"]["eval.loss"]
+    assert "4 of the 10" in (Path(result.run) / "comparison.html").read_text()
+
+    targets = ["base", first.artifact, "faq"]
+    with pytest.raises(DataError, match="14 of the 20") as caught:
+        prepare_evaluation(make_evaluation(targets, write(range(5, 25))))
+    (setting,) = re.findall(r"`(data\.\S+)`", caught.value.hint)
+    result = run_in_process(make_evaluation([*targets, setting], write(range(5, 25))))
+    assert list(result.details["seen_rows"].values()) == [5, 14]
+
+    *_, recorded = Evaluations(artifacts.store).history("faq")
+    assert (recorded.version, recorded.metrics["data.seen_rows"]) == (version.ref, 14)
+    assert recorded.differences[first.artifact].keys() >= {"eval.loss"}
+    assert not compare_main_scores(artifacts.store, artifacts.find(first.artifact), version).is_comparable
+
+
+def test_a_training_needs_unseen_validation_rows_unless_it_asks_for_its_own(make_training, write):
+    job = make_training("twins", range(10), {"sources": [{"source": write(range(2, 12))}]})
+    with pytest.raises(DataError, match="8 of the 10"):
+        prepare_training(job)
+
+    assert make_plan(job.changed({"data.score_seen_rows": True})).data.seen["seen"] == 8
+    assert (
+        make_plan(make_training("fit", range(10), {"sources": [{"source": write(range(10))}]})).data.seen["seen"] == 10
+    )
+
+
+def test_a_run_of_an_earlier_release_keeps_its_validation_rows():
+    values, written = upgrade_job({"kind": "train", "data": {"train": [{"source": "rows.csv"}]}}, "job.yaml")
+    assert values["data"]["score_seen_rows"] and "data.score_seen_rows" not in written
 
 
 @pytest.mark.slow
@@ -139,9 +168,9 @@ def test_removal_covers_fingerprints(artifacts, tmp_path):
 @pytest.mark.slow
 def test_a_model_in_a_runs_folder_passes_on_its_rows(make_training, write, artifacts):
     source = run_in_process(make_training("first", range(10), adapter="full")).run + "/model"
-    held_out = {"sources": [{"source": write(range(7, 12))}]}
+    held_out = {"sources": [{"source": write(range(7, 14))}]}
     job = make_training("second", range(20, 30), held_out, model={"source": source, "dtype": "float32"})
-    assert any("3 of 5" in warning and source in warning for warning in make_plan(job).warnings)
+    assert any("3 of the 7" in warning and source in warning for warning in make_plan(job).warnings)
 
     second = run_in_process(job)
     assert sum(map(len, read_trained_rows(artifacts, [second.artifact]).contents)) == 20 * 8
@@ -150,5 +179,5 @@ def test_a_model_in_a_runs_folder_passes_on_its_rows(make_training, write, artif
 def test_comparison_with_an_imported_version_warns(artifacts, tmp_path, tiny_model, write, caplog):
     imported = register(artifacts, tmp_path / "imported", None)
     job = make_evaluation(["base"], write(range(3)), model=str(tiny_model)).changed({"unseen_by": [imported.ref]})
-    assert len(leave_out_seen(job, read_examples(job.data)).eval) == 3
+    assert len(leave_out_seen(job, read_examples(job.data), {}).eval) == 3
     assert any(imported.ref in line and "no fingerprints" in line for line in caplog.messages)

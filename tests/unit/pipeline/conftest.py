@@ -11,9 +11,12 @@ import pytest
 
 from lmray.config import Document, decode
 from lmray.context import LocalContext, Result
+from lmray.evaluate.recheck import add_evaluation
+from lmray.evaluate.versions import get_artifact_ref
 from lmray.job import PipelineJob
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.evaluations import Scores
 from lmray.store.storage.store import open_store, run_folder
 
 MODEL = {"source": "smollm2-135m"}
@@ -60,9 +63,17 @@ class Fake:
         if job.kind == "evaluate":
             score = self.production_score if step == "production" else self.score
             metrics = {"eval.exact_match": score, "eval.loss": 1.0 - score, **self.shares}
-            details = {"score_digests": {job.targets[-1].label: dict.fromkeys(metrics, self.rows)}}
+            digests = dict.fromkeys(metrics, self.rows)
+            details = {"score_digests": {job.targets[-1].label: digests}}
+            self._record(job, Scores(metrics, digests))
             return Result("succeeded", str(run_folder(job)), metrics=metrics, details=details)
         return Result("succeeded", str(run_folder(job)), self._register(job), {"train.loss": 1.0, "eval.loss": 0.6})
+
+    def _record(self, job: Any, scores: Scores) -> None:
+        """Records the scores of the last target, as an evaluation does."""
+        last = job.targets[-1]
+        if (ref := get_artifact_ref(last)) is not None:
+            add_evaluation(job, last, Artifacts(open_store(job.storage)).find(ref).ref, scores, run=job.name)
 
     def _register(self, job: Any) -> str:
         folder = self.root / "adapter"

@@ -173,7 +173,21 @@ def test_twins_that_both_versions_have_seen_are_left_out_of_equal_rows(tiny_mode
 
     weeks.add(2, at=0)
     assert weeks.release()["passed"]
-    assert weeks.scored["production"] == weeks.scored["candidate"] == set(range(22, 40))
+    assert weeks.scored["production"] == weeks.scored["train"] == set(range(22, 40))
+
+
+@pytest.mark.parametrize("has_evaluate_step", [False, True])
+def test_a_score_of_training_rows_passes_no_gate(tiny_model, tmp_path, make, has_evaluate_step):
+    test_file = write_jsonl(
+        tmp_path / "test.jsonl", [{"prompt": f"ticket {n}", "completion": "a"} for n in range(4, 12)]
+    )
+    weeks = Weeks(tmp_path, tiny_model, make, {"sources": [{"source": str(test_file)}]})
+    weeks.has_evaluate_step = has_evaluate_step
+    weeks.add(6, at=0)
+    verdict = weeks.release(f"steps.{'test' if has_evaluate_step else 'train'}.job.data.score_seen_rows=true")
+
+    assert not verdict["passed"] and "2 of its scored rows" in verdict["problem"]
+    assert weeks.artifacts.stages("colours") == {}
 
 
 def test_version_without_fingerprints_is_compared_with_a_warning(tiny_model, tmp_path, make, caplog):
@@ -251,11 +265,13 @@ def test_a_task_after_any_method_is_compared_on_unseen_rows(kind, tiny_model, tm
 
 
 @pytest.mark.parametrize("seen", [[], [0]])
-def test_a_score_of_training_is_compared_only_if_no_row_was_seen(seen, tiny_model, tmp_path, make):
+def test_a_score_of_training_is_compared_only_if_both_versions_have_left_out_the_same_rows(
+    seen, tiny_model, tmp_path, make
+):
     gate = "eval.preference_loss <= production.eval.preference_loss + 100"
     release = partial(release_kind, "pairs", tiny_model, tmp_path, make, checked=[*seen, 20, 21, 22], gate=gate)
     release(trained=range(6))
     verdict, _ = release(trained=range(1, 8))
 
     assert verdict["passed"] == (not seen)
-    assert ("steps.train.gate=[]" in (verdict.get("problem") or "")) == bool(seen)
+    assert ("remove the gate for one run" in (verdict.get("problem") or "")) == bool(seen)

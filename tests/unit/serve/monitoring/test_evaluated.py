@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry
 from lmray.evaluate.recheck import check_regressions, resolve_versions
 from lmray.job import EvaluateJob, ScheduledEvaluation
 from lmray.serve.monitoring.monitor import READ_INTERVAL_S, EvaluationMetrics
+from lmray.store.artifacts.evaluations import Scores
 from tests.unit.serve.stores import SmallStore
 
 WORSE, DUE = "lmray_serve_evaluation_worse", "lmray_serve_evaluation_due"
@@ -38,7 +39,10 @@ def measure(job: EvaluateJob, *losses: float) -> None:
     """Saves an evaluation of each target of `job`."""
     metrics = [{"eval.loss": loss, "eval.samples": 7.0, "eval.of_old": 7.0} for loss in losses]
     check_regressions(
-        job, dict(zip([one.label for one in job.targets], metrics, strict=True)), resolve_versions(job), run="run"
+        job,
+        dict(zip([one.label for one in job.targets], map(Scores, metrics), strict=True)),
+        resolve_versions(job),
+        run="run",
     )
 
 

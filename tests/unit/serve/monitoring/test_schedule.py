@@ -17,7 +17,7 @@ from lmray.serve.monitoring import schedule as module
 from lmray.serve.monitoring.schedule import RETRY_S, EvaluationScheduler
 from lmray.serve.prepare import check_evaluations
 from lmray.store.artifacts.artifact import Artifacts
-from lmray.store.artifacts.evaluations import Evaluations
+from lmray.store.artifacts.evaluations import Evaluations, Scores
 from lmray.store.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.support.serving import prepare_endpoint
@@ -58,7 +58,7 @@ class Runs:
             self.update_steps.pop()()
         measured = resolve_versions(job)
         if self.keeps:
-            check_regressions(job, {"production": {"eval.loss": 1.0}}, measured, run=job.name)
+            check_regressions(job, {"production": Scores({"eval.loss": 1.0})}, measured, run=job.name)
         if self.update_steps:
             self.update_steps.pop()()
         details = {"worse": self.worse, "versions": measured}

@@ -1,10 +1,20 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
+
+import pytest
 
 from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores
 from lmray.store.artifacts.leases import LeaseHolder
-from lmray.store.artifacts.overview import MAIN_METRICS, MainScore, choose_main_score, find_main_scores
+from lmray.store.artifacts.overview import (
+    MAIN_METRICS,
+    MAX_EVALUATIONS,
+    MainScore,
+    choose_main_score,
+    compare_main_scores,
+    find_main_scores,
+)
 from lmray.store.metrics.names import is_metric
 from lmray.store.storage.store import open_store
 from lmray.teams.console.routes import API
@@ -31,6 +41,61 @@ def test_a_version_without_a_score_has_that_of_its_latest_evaluation(tmp_path):
     scores = find_main_scores(store, [trained, imported, unscored])
 
     assert [score and score.value for score in scores.values()] == [1.0, 3.0, None]
+
+
+@pytest.fixture
+def rivals(tmp_path):
+    """Two versions, and a function that records a score of one of them."""
+    store = open_store()
+    old, new = (add_version(store, tmp_path, "ann") for _ in range(2))
+    clock = iter(range(1000))
+
+    def add(version, value, rows, *, metric="eval.accuracy", margin=0.05, **fields):
+        intervals = {metric: {"low": value - margin, "high": value + margin}}
+        evaluation = Evaluation(version.ref, "", {metric: value}, "", digests={metric: rows}, intervals=intervals)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("time.time", lambda: float(next(clock)))
+            Evaluations(store).add(replace(evaluation, **fields))
+        return compare_main_scores(store, old, new)
+
+    return old, new, add
+
+
+@pytest.mark.parametrize(
+    ("metric", "value", "is_worse"),
+    [("eval.accuracy", 0.7, True), ("eval.accuracy", 0.74, False), ("eval.loss", 0.9, True), ("eval.loss", 0.7, False)],
+)
+def test_a_version_is_worse_only_beyond_the_interval_of_the_difference(rivals, metric, value, is_worse):
+    old, new, add = rivals
+    add(old, 0.8, "rows", metric=metric)
+    assert add(new, value, "rows", metric=metric).is_worse == is_worse
+
+
+def test_a_paired_interval_is_preferred_and_outlasts_the_checks_of_production(rivals):
+    old, new, add = rivals
+    add(new, 0.77, "rows", differences={old.ref: {"eval.accuracy": {"low": -0.05, "high": -0.01}}})
+    for _ in range(MAX_EVALUATIONS + 1):
+        change = add(old, 0.8, "rows")
+    assert change.is_worse and change.interval == (-0.05, -0.01)
+
+
+def test_the_newest_fair_comparison_decides(rivals):
+    old, new, add = rivals
+    add(old, 0.9, "first")
+    assert add(new, 0.5, "first").is_worse
+
+    add(old, 2.0, "second", metric="eval.loss")
+    assert add(new, 1.0, "second", metric="eval.loss").is_worse, "a loss does not undo the task's score"
+    add(old, 0.5, "trained")
+    assert add(new, 1.0, "trained", metrics={"eval.accuracy": 1.0, "data.seen_rows": 9}).is_worse
+
+    add(old, 0.5, "third")
+    change = add(new, 0.7, "third")
+    assert (change.old.value, change.new.value, change.is_worse) == (0.5, 0.7, False)
+
+    add(old, 1.0, "fourth", metric="eval.loss")
+    change = add(new, 2.0, "fourth", metric="eval.loss")
+    assert (change.new.metric, change.is_worse) == ("eval.loss", False)
 
 
 def test_the_console_has_owners_scores_and_endpoints(tmp_path):

@@ -1,0 +1,94 @@
+"""Leaves out of a training's validation set the rows that it trains on, or that its parents were trained on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from lmray.components.methods.atp import Atp
+from lmray.data.caching.examples import deduplicate, find_duplicates, select_examples
+from lmray.data.examples import DatasetSplits
+from lmray.data.splitting.fingerprints import (
+    NO_FINGERPRINTS,
+    collect_fingerprints,
+    decode_fingerprints,
+    find_seen,
+)
+from lmray.evaluate.seen_rows import LEFT_OUT, ON_PURPOSE_HINT, drop_seen
+from lmray.job import TrainJob
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.fingerprints import read_model_fingerprints
+from lmray.store.storage.store import open_store
+from lmray.train.initial_adapter import find_initial_adapter
+
+
+def leave_out_seen(job: TrainJob, examples: DatasetSplits, parents: Sequence[str]) -> DatasetSplits:
+    """`examples` without the validation rows that the result will have seen. The digest of the data stays that of the
+    rows as they were read.
+
+    Args:
+        parents: The versions that the job's model was made from.
+
+    Raises:
+        DataError: Too few rows remain.
+    """
+    if job.data.score_seen_rows or not examples.eval or _validates_on_training_data(job, examples):
+        return examples
+
+    is_seen = find_seen(examples.eval, _list_own_fingerprints(job, examples))
+    hint = "validate on other rows, or set `data.eval=null`"
+    if examples.findings.get("is_split_by_position"):
+        hint = "`data.eval.by_content=true` keeps rows with the same input on one side"
+    models = ["the model"] if is_seen.any() else []
+
+    artifacts = Artifacts(open_store(job.storage))
+    for parent in _list_continued(job, parents):
+        is_inherited = find_seen(examples.eval, decode_fingerprints(read_model_fingerprints(artifacts, parent)))
+        if is_inherited.any():
+            is_seen |= is_inherited
+            models.append(f"its parent {parent}")
+            hint = "validate on the split of that training or on a file of new rows, or set `data.eval=null`"
+
+    unseen = drop_seen(examples, is_seen, models=" or ".join(models), hint=f"{hint}; {ON_PURPOSE_HINT}")
+    if unseen is examples:
+        return examples
+    left_out = {"rows": unseen.dropped[LEFT_OUT], "scored": len(unseen.eval), "by": " or ".join(models)}
+    return replace(unseen, findings={**examples.findings, "overlap": 0, "seen": left_out})
+
+
+def searches_training_rows(job: TrainJob) -> bool:
+    return isinstance(job.method, Atp) and job.method.searches_training_rows
+
+
+def _validates_on_training_data(job: TrainJob, examples: DatasetSplits) -> bool:
+    """Whether the job names its own training data as `data.eval`, as a check that a model can fit it does. That is as
+    deliberate as `data.score_seen_rows`. One source may also hold two splits, whose rows then differ."""
+    sources = job.data.eval.sources if job.data.eval is not None else ()
+    is_named = bool(sources) and {one.source for one in sources} <= {one.source for one in job.data.train}
+    return is_named and examples.findings["overlap"] == len(examples.eval)
+
+
+def _list_own_fingerprints(job: TrainJob, examples: DatasetSplits) -> np.ndarray:
+    """The fingerprints of the training rows. Empty if the reader has found none of them in the validation set."""
+    if not examples.findings["overlap"]:
+        return NO_FINGERPRINTS
+    if not job.method.reserved_fraction and not searches_training_rows(job):
+        return examples.fingerprints
+
+    # A pruning method does not train on the rows that are in the validation set too.
+    rows, _ = deduplicate(examples.train)
+    kept = select_examples(rows, ~find_duplicates(examples.eval, rows))
+    return collect_fingerprints(kept) if kept else NO_FINGERPRINTS
+
+
+def _list_continued(job: TrainJob, parents: Sequence[str]) -> list[str | Path]:
+    """The versions that the run continues, and the folder of its model, which may lie in another run's folder."""
+    continued: list[str | Path] = [*parents]
+    if (adapter := find_initial_adapter(job)) is not None:
+        continued.append(adapter.ref)
+    if (folder := Path(job.model.source).expanduser()).is_dir():
+        continued.append(folder)
+    return list(dict.fromkeys(continued))
