@@ -274,6 +274,9 @@ class PythonAccess:
             lines.append(Line("suspects", code="result.read_suspects()"))
         return lines
 
+    def suggest_comparison(self, arguments: Sequence[str]) -> str:
+        return f"!{self._make_shell_access().suggest_comparison(arguments)}"  # `lmray.compare` takes no split
+
     def suggest_promotion(self, artifact: str) -> str:
         return f"{self.suggest_inspection(artifact)}.promote('production')"
 

@@ -23,12 +23,14 @@ from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.metric_table import (
     describe_answer_shares,
+    describe_left_out,
     format_delta,
     format_name,
     format_table,
     list_compared_metrics,
     list_seen_warnings,
 )
+from lmray.evaluate.production_report import describe_production, get_production_comparison, is_worse_than_production
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.result_details import (
     BatchDetails,
@@ -221,6 +223,10 @@ class Access(Protocol):
         """How to read the run's report, its errors and its suspect labels."""
         ...
 
+    def suggest_comparison(self, arguments: Sequence[str]) -> str:
+        """How to run `lmray evaluate` with `arguments`."""
+        ...
+
     def suggest_promotion(self, artifact: str) -> str: ...
 
     def suggest_inspection(self, artifact: str) -> str: ...
@@ -271,6 +277,9 @@ class StoreAccess:
             lines.append(Line("download", code=self._format_command("report", name, "--out", page)))
         return lines
 
+    def suggest_comparison(self, arguments: Sequence[str]) -> str:
+        return self._format_command("evaluate", *arguments)
+
     def suggest_promotion(self, artifact: str) -> str:
         return self._format_command("artifacts", "promote", artifact, "production")
 
@@ -313,7 +322,7 @@ def summarize(result: Result, access: Access | None) -> Summary:
     if result.seconds:
         status += f" in {human_seconds(result.seconds)}"
 
-    lines = _compare_with_baselines(result, access)
+    lines = list_production_lines(parse_details(result.details), access) + _compare_with_baselines(result, access)
     lines += [Line(label, text) for label, text in [*_list_facts(result), *_list_problems(result)]]
     lines += [Line("warning", text) for text in _list_warnings(result)]
     lines += _list_outputs(result, access)
@@ -322,6 +331,17 @@ def summarize(result: Result, access: Access | None) -> Summary:
     table = _tabulate_answer(result)
     table = Table(redact_urls(table.head), redact_urls(table.rows), redact_urls(table.notes))
     return Summary(status, table, redacted)
+
+
+def list_production_lines(details: Details, access: Access | None) -> list[Line]:
+    """The comparison with production, or why there is none and the command that makes it."""
+    comparison = get_production_comparison(details)
+    if comparison is None:
+        return []
+    lines = [Line("production", describe_production(comparison))]
+    if access is not None and "arguments" in comparison:
+        lines.append(Line("compare", code=access.suggest_comparison(comparison["arguments"])))
+    return lines
 
 
 def _compare_with_baselines(result: Result, access: Access | None) -> list[Line]:
@@ -601,6 +621,10 @@ def _advise_against_promotion(result: Result) -> str | None:
     name = _find_compared_score(result)
     if name is None:
         return None
+    comparison = get_production_comparison(parse_details(result.details))
+    if comparison is not None and is_worse_than_production(comparison) and not _is_compressed(result):
+        return "keep the version in production, which scores better; the report has this model's errors"
+
     is_useless = result.metrics[name] == 0 and get_metric(name).better == "max"
     if not is_useless and _describe_decline(result) is None:
         return None
@@ -615,9 +639,11 @@ def _list_warnings(result: Result) -> list[str]:
     """Each warning once. Those about held-out rows that a model was trained on come first."""
     details = EvaluationDetails.from_json(result.details)  # a training has no `seen_rows`
     leaks = list_seen_warnings(details.seen_rows, details.rows)
+    if details.left_out_rows:
+        leaks.append(describe_left_out(details.left_out_rows, details.rows))
     if not details.seen_rows and (count := result.metrics.get(SEEN_ROWS)):
         leaks = details.leak_warnings or [f"the model was trained on {count:,.0f} of the held-out rows"]
-    return list(dict.fromkeys([*leaks, *details.warnings, *details.plan_warnings]))
+    return list(dict.fromkeys([*leaks, *details.leak_warnings, *details.warnings, *details.plan_warnings]))
 
 
 def _list_outputs(result: Result, access: Access | None) -> list[Line]:

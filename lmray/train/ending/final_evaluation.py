@@ -187,8 +187,12 @@ def reopen_unquantized(run: TrainedRun, trained: TrainedModel, saved: SavedModel
 
 
 def _fits_unquantized(run: TrainedRun) -> bool:
+    return fits_device(run, run.plan.model.parameters * getattr(torch, run.plan.dtype).itemsize)
+
+
+def fits_device(run: TrainedRun, num_bytes: int) -> bool:
+    """Whether weights of `num_bytes`, which the plan has not counted, leave room to evaluate them on this worker."""
     device = run.ctx.device
-    num_bytes = run.plan.model.parameters * getattr(torch, run.plan.dtype).itemsize
     if device != "cpu":
         capacity = torch.cuda.get_device_properties(device).total_memory * run.job.resources.gpu_fraction
         return num_bytes <= MAX_WEIGHTS_FRACTION * capacity

@@ -39,7 +39,7 @@ from lmray.models.merge_rounding import ROUNDED
 from lmray.models.registration import NOT_COMPARED, Candidate, Verification, register_model, verify_model
 from lmray.result_details import Details, Intervals, TrainingDetails
 from lmray.store.artifacts.artifact import UNQUANTIZED, Artifact, Artifacts, name_unquantized
-from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores, is_score, make_digest
+from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores, is_score, make_digest, select_bounds
 from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE
 from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.names import SEEN_ROWS, rename_scores
@@ -59,6 +59,7 @@ from lmray.train.ending.final_evaluation import (
 from lmray.train.ending.finished import TrainedRun, describe_early_stop
 from lmray.train.ending.frozen_embedder import is_frozen_as_good, keep_frozen_embedder
 from lmray.train.ending.handover import AttemptTimes
+from lmray.train.ending.production import Measured, compare_with_production
 from lmray.train.ending.result_validation import drops_quantization, is_qlora, must_validate_again
 from lmray.train.guards.interrupts import throttle
 from lmray.train.planning.data_facts import describe_overlap
@@ -259,7 +260,8 @@ def _save_result(
     times: dict[str, float],
     clock: AttemptTimes,
 ) -> Result:
-    """Registers the saved model, and writes the report and, last, `result.json`. Idempotent."""
+    """Registers the saved model, compares it with production, and writes the report and, last, `result.json`.
+    Idempotent."""
     job = run.job
     folder = run.ctx.folder
     folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
@@ -294,6 +296,7 @@ def _save_result(
         grouped = save_training_groups(run, evaluations, metrics)
         intervals = _add_validation_intervals(details.intervals, folder, metrics)
         details = replace(details, groups=grouped.groups, group_problems=grouped.group_problems, intervals=intervals)
+    tuned_intervals = select_bounds(details.intervals.get("tuned", {}))
     metrics["model.bytes"] = _count_model_bytes(folder / result_folder)
 
     ref = None
@@ -301,6 +304,8 @@ def _save_result(
         candidate = Candidate.from_details(details.to_json())
         if baselines is not None and baselines["scores"]:  # the version outlives its run
             candidate = replace(candidate, origin={**origin, "baselines": list_outcomes(baselines, "tuned")})
+        if tuned_intervals:
+            candidate = replace(candidate, origin={**candidate.origin, "score_intervals": tuned_intervals})
         if job.quantize:  # what was trained becomes an artifact too, and the parent of the quantized model
             kept = _make_kept_candidate(job, folder, details)
             parent = _register(run, kept, verifications[job.artifact_kind], is_result=False)
@@ -308,6 +313,9 @@ def _save_result(
         artifact = _register(run, candidate, verifications[result_folder], metrics=metrics)
         ref = artifact.ref
         metrics["model.bytes"] = artifact.num_bytes
+        scores = Scores({} if details.has_quantized_scores else metrics, origin["score_digests"], tuned_intervals)
+        own = Measured(scores, _list_tuned_rows(run, evaluations, metrics))
+        details = replace(details, production=compare_with_production(run, artifact, own) or {})
     elif run.ctx.uploads_checkpoints:
         write_json(folder / RESULT_DIGESTS, with_format({"files": folder_digests(folder / result_folder)}))
 
@@ -483,7 +491,8 @@ def _register(
         digests = candidate.origin.get("score_digests", {})
         if not Scores.from_version(version).has(Scores(scores, digests)):
             asked = make_digest(["ending", dump_for_run_key(job.evaluate)])
-            Evaluations(store).add(Evaluation(version.ref, asked, scores, str(run_folder(job)), digests=digests))
+            measured = Scores(scores, digests, candidate.origin.get("score_intervals", {}))
+            Evaluations(store).add(Evaluation.from_scores(version.ref, asked, measured, str(run_folder(job))))
     return version
 
 
@@ -497,12 +506,18 @@ def save_training_groups(
     targets: dict[str, TaskScores] = {}
     if "base" in evaluations:
         targets["base"] = evaluations["base"].task_scores
-
-    tuned: TaskScores = evaluations["tuned"].task_scores if "tuned" in evaluations else ()
-    if not any(task.needs == "loss" for task, _ in tuned):
-        tuned = [*tuned, *_read_validation_loss(run, metrics)]
-    targets["tuned"] = tuned
+    targets["tuned"] = _list_tuned_rows(run, evaluations, metrics)
     return save_group_scores(run.ctx.folder, run.job, get_held_out(run.prepared), targets)
+
+
+def _list_tuned_rows(
+    run: TrainedRun, evaluations: Mapping[str, TargetResult], metrics: Mapping[str, float]
+) -> TaskScores:
+    """The result's scores of each row, from its tasks and from its validation loss."""
+    tuned: TaskScores = evaluations["tuned"].task_scores if "tuned" in evaluations else ()
+    if any(task.needs == "loss" for task, _ in tuned):
+        return tuned
+    return [*tuned, *_read_validation_loss(run, metrics)]
 
 
 def _read_validation_loss(run: TrainedRun, metrics: Mapping[str, float]) -> TaskScores:

@@ -19,6 +19,8 @@ from lmray.evaluate.headline import choose_headline_metric, label_metric, render
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, select_table_metrics
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
+from lmray.evaluate.production_report import describe_production, get_production_comparison
+from lmray.result_details import TrainingDetails
 from lmray.store.artifacts.artifact import UNQUANTIZED
 from lmray.store.metrics.events import read_events
 from lmray.store.metrics.names import ANSWER_SHARES, get_metric, is_metric
@@ -84,6 +86,7 @@ def write_report(folder: Path, result: Result | None = None, *, into: Path | Non
         *_scored_base_section(run),
         *_attempts_section(run),
         *_oom_section(run),
+        *_production_section(run),
         *render_training_baselines(run.result, folder),
         *render_base_vs_tuned(run.metrics, run.deltas),
         *render_worst_rows(folder, "tuned", run.error_sheets, run.completions),
@@ -120,6 +123,12 @@ def _format_status(run: RunRecord) -> str:
         return run.status
     artifact = f"; registered as {run.result.artifact}" if run.result.artifact else ""
     return f"{run.status} in {human_seconds(run.result.seconds)}{artifact}"
+
+
+def _production_section(run: RunRecord) -> Iterator[str]:
+    comparison = run.result and get_production_comparison(TrainingDetails.from_json(run.result.details))
+    if comparison:
+        yield render_paragraph(f"Against production: {describe_production(comparison)}.")
 
 
 def _seen_rows_section(run: RunRecord) -> Iterator[str]:

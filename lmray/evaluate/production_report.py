@@ -1,0 +1,64 @@
+"""How a training's result compares with the version in production, as data and as text. It imports no heavy library."""
+
+from __future__ import annotations
+
+from typing import NotRequired, TypedDict, cast
+
+from lmray.evaluate.headline import label_metric
+from lmray.evaluate.metric_table import format_delta
+from lmray.result_details import Details, TrainingDetails
+from lmray.store.artifacts.overview import is_decline
+
+
+class ComparedScore(TypedDict):
+    """One metric of both versions, on the rows that neither version has seen."""
+
+    metric: str
+    production: float
+    tuned: float
+    interval: list[float] | None
+    """The 95 % confidence interval of `tuned` minus `production`."""
+    num_left_out: int
+    """The validation rows that a version was trained on."""
+
+
+class ProductionComparison(TypedDict):
+    """The entry `production` of a training's details. It has a `score`, or else a `problem` and `arguments`."""
+
+    version: str
+    """`NAME@VERSION` of the version that was in production when the run ended."""
+    score: NotRequired[ComparedScore]
+    problem: NotRequired[str]
+    arguments: NotRequired[list[str]]
+    """The arguments of `lmray evaluate` that compare the versions."""
+
+
+def get_production_comparison(details: Details) -> ProductionComparison | None:
+    if not isinstance(details, TrainingDetails) or not details.production:
+        return None
+    return cast(ProductionComparison, details.production)
+
+
+def is_worse_than_production(comparison: ProductionComparison) -> bool:
+    """Whether the result scores worse beyond the interval of the difference."""
+    score = comparison.get("score")
+    if score is None or score["interval"] is None:
+        return False
+    low, high = score["interval"]
+    return is_decline(score["metric"], (low, high))
+
+
+def describe_production(comparison: ProductionComparison) -> str:
+    """Such as `accuracy: faq@1a2b 0.7, tuned 0.9, difference +0.2 [+0.1, +0.3], on the same unseen rows`."""
+    version = comparison["version"]
+    score = comparison.get("score")
+    if score is None:
+        return f"{version} is not compared: {comparison.get('problem')}"
+
+    low, high = score["interval"] or (0.0, 0.0)
+    difference = format_delta({"delta": score["tuned"] - score["production"], "low": low, "high": high})
+    values = f"{version} {score['production']:.4g}, tuned {score['tuned']:.4g}, difference {difference}"
+    text = f"{label_metric(score['metric'])}: {values}, on the rows that neither has seen"
+    if score["num_left_out"]:
+        text += f" ({score['num_left_out']:,} are left out)"
+    return text
