@@ -73,7 +73,9 @@ def leave_out_seen(job: EvaluateJob, examples: DatasetSplits, trained: TrainedRo
     assert job.data is not None
     by_name = _read_unseen_by(job)
     if not job.data.score_seen_rows:
-        by_name |= {f"`{label}`": fingerprints for label, fingerprints in trained.items()}
+        for label, fingerprints in trained.items():
+            if not any(np.array_equal(fingerprints, named) for named in by_name.values()):
+                by_name[f"target {label}"] = fingerprints
     elif job.tolerances:
         found = "a score of training rows is no regression check"
         raise ConfigError(SEEN_ROWS_FIELD, found, hint="remove it, or remove `tolerances`")

@@ -29,7 +29,8 @@ BASE_SETTINGS: tuple[str, ...] = ("rope_scaling", *RECORDED_FIELDS)
 def get_artifact_ref(target: Target) -> str | None:
     """The artifact that `target` names; None for a folder or a base model."""
     if target.adapter is not None:
-        return None if (Path(target.adapter).expanduser() / "adapter_config.json").is_file() else target.adapter
+        is_folder = "/" in target.adapter or (Path(target.adapter).expanduser() / "adapter_config.json").is_file()
+        return None if is_folder else target.adapter
     if target.model is not None and target.model.startswith(ARTIFACT_PREFIX):
         return target.model.removeprefix(ARTIFACT_PREFIX)
     return None

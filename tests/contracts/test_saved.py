@@ -249,7 +249,7 @@ def train(model: Path, data: Path, root: Path, **changes: Any) -> Artifact:
 
 
 def evaluate_loss(target: str, data: Path) -> float:
-    job = make_job(EvaluateCommand([target], "loss", [str(data)]))
+    job = make_job(EvaluateCommand([target, "data.score_seen_rows=true"], "loss", [str(data)]))
     return run_in_process(job.changed({"model.dtype": "float32"})).metrics["eval.loss"]
 
 
@@ -327,7 +327,7 @@ def test_remote_code_runs_only_if_this_user_trusts_it(tiny_model, tiny_data, tmp
     for arguments in (
         ("artifacts", "export", "tuned", tmp_path / "out"),
         ("chat", "artifact:tuned", "hello", "--max-tokens", 2),
-        ("evaluate", "tuned", "--tasks", "loss", "--data", tiny_data),
+        ("evaluate", "tuned", "data.score_seen_rows=true", "--tasks", "loss", "--data", tiny_data),
     ):
         done = run(*arguments, "--trust-remote-code")
         assert done.returncode == 0, done.stderr

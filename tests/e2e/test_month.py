@@ -331,7 +331,7 @@ def test_a_month_on_a_cluster(cluster, tmp_path):
         # The results, from the laptop.
         laptop.lmray("report", "long", "--out", "long.html")
         assert "<html" in (laptop.folder / "long.html").read_text(encoding="utf-8")
-        write_jsonl(laptop.folder / "new.jsonl", tiny_rows(4))
+        write_jsonl(laptop.folder / "new.jsonl", [row | {"prompt": f"now {row['prompt']}"} for row in tiny_rows(4)])
         scored = laptop.json("evaluate", first, "--data", "new.jsonl", "--tasks", "loss", "--name", "evaluate-router")
         assert scored["metrics"]["eval.loss"] > 0
         actions = Counter(entry["action"] for entry in laptop.json("audit")["entries"])

@@ -98,7 +98,7 @@ def upgrade_values(part: str, values: Mapping[str, Any]) -> tuple[Tree, list[str
             fields["require_api_key"] = None
         # A training validated on all rows, and its stored losses are of those rows.
         if section.name == "jobs.train" and isinstance(fields.get("data"), dict):
-            fields["data"]["score_seen_rows"] = True
+            fields["data"].setdefault("score_seen_rows", True)
     return upgraded, written
 
 

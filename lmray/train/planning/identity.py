@@ -36,6 +36,8 @@ FAILURE_FIELDS = ("train.divergence_factor", "data.bad_rows")
 """Nested fields that only decide when a run fails; they may change on resume."""
 SPEED_FIELDS = ("train.prefix_sharing", "train.profile")
 """Nested fields that only change or measure the speed or memory of a run; they may change too."""
+DIGESTED_FIELDS = ("data.score_seen_rows",)
+"""Nested fields that matter only as far as they change the digest of the data."""
 CHANGEABLE_PREFIXES = (EVALUATE_PREFIX, JUDGES_PREFIX, "train.save_steps", "train.eval_steps")
 """The plan's `fields` that a resumed run may change, as far as they leave its weights alone."""
 INHERITED_FIELDS = ("run_key", "fields", "rows_per_step", "samples", "steps", "dtype")
@@ -59,7 +61,7 @@ def compute_identity(job: TrainJob, prepared: PreparedTraining, *, data_digest: 
 
 
 def _without_neutral_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
-    neutral = tuple(f"{name}." for name in (*FAILURE_FIELDS, *SPEED_FIELDS))
+    neutral = tuple(f"{name}." for name in (*FAILURE_FIELDS, *SPEED_FIELDS, *DIGESTED_FIELDS))
     return {key: value for key, value in fields.items() if not f"{key}.".startswith(neutral)}
 
 

@@ -43,6 +43,7 @@ from lmray.errors import ConfigError, DataError
 from lmray.evaluate.evaluator import check_tasks, reads_answers
 from lmray.evaluate.groups import check_group_columns
 from lmray.evaluate.retention import check_retention
+from lmray.evaluate.seen_rows import LEFT_OUT
 from lmray.inference.episodes.chat import FEATURES
 from lmray.inference.output.responses import check_responses
 from lmray.job import TrainJob
@@ -147,6 +148,8 @@ class PreparedTraining:
             digests.append(self.encoder.spec.format_for_run_key())
         if self.replay:
             digests.append(self.replay.facts["digest"])
+        if num_left_out := self.examples.dropped.get(LEFT_OUT):
+            digests.append(f"without {num_left_out} seen rows")
         return sha256_json(digests)
 
     @property

@@ -26,8 +26,7 @@ from lmray.train.initial_adapter import find_initial_adapter
 
 
 def leave_out_seen(job: TrainJob, examples: DatasetSplits, parents: Sequence[str]) -> DatasetSplits:
-    """`examples` without the validation rows that the result will have seen. The digest of the data stays that of the
-    rows as they were read.
+    """`examples` without the validation rows that the result will have seen.
 
     Args:
         parents: The versions that the job's model was made from.

@@ -144,7 +144,10 @@ def read_all(store: Store) -> dict[str, Any]:
         "stages": registry.stage_history("faq"),
         "calls": [ModelCall.from_artifact(registry, version) for version in versions],
         "verdicts": [read_verdicts(store, version) for version in versions],
-        "evaluations": Evaluations(store).history("faq"),
+        "evaluations": [
+            {name: getattr(one, name) for name in ("version", "asked", "metrics", "run", "worse", "time", "digests")}
+            for one in Evaluations(store).history("faq")
+        ],
         "served": list_served_versions(store),
         "followers": list_followers(store, "faq", "production"),
         "keys": [key.model_dump(mode="json") for key in KeyStore(store, ENDPOINT).read()],

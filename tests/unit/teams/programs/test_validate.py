@@ -94,7 +94,8 @@ def test_request_overrides_the_template_which_overrides_auto(tiny_model, tmp_pat
     with serve_here(make_job(tiny_model, tmp_path, job=template), FakeQueue()) as endpoint:
         plain = get_job(check(endpoint, rows := to_jsonl(chat_rows())))
         chosen = {"n_epochs": 2, "batch_size": 6, "learning_rate_multiplier": 0.5}
-        asked = check(endpoint, rows, hyperparameters=chosen, seed=9, validation_file=endpoint.upload())
+        validation = endpoint.upload(to_jsonl(chat_rows(32)[16:]))
+        asked = check(endpoint, rows, hyperparameters=chosen, seed=9, validation_file=validation)
     assert (plain.train.max_steps, plain.train.learning_rate, plain.train.seed, plain.data.max_length) == (
         7,
         0.01,
