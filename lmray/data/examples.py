@@ -99,6 +99,8 @@ class DatasetSplits:
     """The distinct fingerprints of the turns in `train`; see `lmray.data.splitting.fingerprints`."""
     source_rows: Mapping[str, int] = field(default_factory=dict)
     """The rows of each source, by which a changed job says what has grown."""
+    omitted_twins: np.ndarray = field(default_factory=NO_FINGERPRINTS.copy, compare=False, repr=False)
+    """The fingerprints of the rows of `eval` whose twins only `train_fraction` or a weight keeps out of `train`."""
 
     @property
     def digest(self) -> str:
@@ -170,8 +172,18 @@ def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
     formats = tuple(metadata["formats"])
     fingerprints = splits["fingerprints"].view(np.uint64)
     source_rows = metadata["source_rows"]
+    omitted_twins = splits["omitted_twins"].view(np.uint64)
     return DatasetSplits(
-        train, validation, formats, mixture, summary, skipped_rows, *accounting, fingerprints, source_rows
+        train,
+        validation,
+        formats,
+        mixture,
+        summary,
+        skipped_rows,
+        *accounting,
+        fingerprints,
+        source_rows,
+        omitted_twins,
     )
 
 
@@ -199,6 +211,8 @@ class _DatasetReader:
         self.promptless = list[str]()
         """The sources in which every prompt is empty."""
         self.redundant = np.zeros(0, dtype=np.int64)
+        self.omitted = np.zeros(0, dtype=np.int64)
+        """The indices of the examples that only `train_fraction` or a weight keeps out of training."""
         self.fraction = spec.train_fraction
         self.seed = spec.seed
         self.max_rows = max_rows
@@ -254,7 +268,10 @@ class _DatasetReader:
             if marked := _describe_marked_rows(train, counts[: len(self.train)]):
                 summary["findings"]["marked"] = marked
             digest = writer.digest(parts.values())
-        save_arrays(parts | {"fingerprints": self.trained.view(np.int64)}, folder / SPLITS_FILE)
+        held_out = self.fingerprints.rows[parts["eval"]]
+        twins = held_out[is_among(held_out, self._list_fingerprints(self.omitted))]
+        fingerprints = {"fingerprints": self.trained.view(np.int64), "omitted_twins": twins.view(np.int64)}
+        save_arrays(parts | fingerprints, folder / SPLITS_FILE)
         content = {"digest": digest, "has_chats": self.mapper.has_chats, "held": sorted(self.mapper.features)}
         content["has_images"] = any(stats.images.num_images for stats in counts)
         if self.image_files is not None:
@@ -487,7 +504,9 @@ class _DatasetReader:
             found = "every validation row has an empty completion or prompt"
             hint = "raise `split`, or change `seed`"
             raise DataError("data.eval", found, hint=hint)
-        return {"train": np.concatenate(train), "eval": eval_indices}, {"formats": formats, "mixture": mixture}
+        trained = np.concatenate(train)
+        self.omitted = available[np.bincount(trained, minlength=len(is_eval))[available] == 0]
+        return {"train": trained, "eval": eval_indices}, {"formats": formats, "mixture": mixture}
 
     def _check_group_column(self, groups: np.ndarray, open_store: Callable[[], ExampleStore]) -> None:
         """A split by content lets a row lack its group id, so a misspelled column would otherwise pass."""

@@ -16,6 +16,7 @@ from lmray.data.splitting.fingerprints import (
     collect_fingerprints,
     decode_fingerprints,
     find_seen,
+    join_fingerprints,
 )
 from lmray.evaluate.seen_rows import LEFT_OUT, ON_PURPOSE_HINT, drop_seen
 from lmray.job import TrainJob
@@ -34,10 +35,16 @@ def leave_out_seen(job: TrainJob, examples: DatasetSplits, parents: Sequence[str
     Raises:
         DataError: Too few rows remain.
     """
-    if job.data.score_seen_rows or not examples.eval or _validates_on_training_data(job, examples):
+    if job.data.score_seen_rows or not examples.eval:
         return examples
 
-    is_seen = find_seen(examples.eval, _list_own_fingerprints(job, examples))
+    # Every fraction of the data leaves out the same rows, so that the runs of a learning curve can be compared.
+    is_seen = find_seen(
+        examples.eval, join_fingerprints([_list_own_fingerprints(job, examples), examples.omitted_twins])
+    )
+    if is_seen.all() and _names_training_data(job):
+        return examples
+
     hint = "validate on other rows, or set `data.eval=null`"
     if examples.findings.get("is_split_by_position"):
         hint = "`data.eval.by_content=true` keeps rows with the same input on one side"
@@ -62,12 +69,11 @@ def searches_training_rows(job: TrainJob) -> bool:
     return isinstance(job.method, Atp) and job.method.searches_training_rows
 
 
-def _validates_on_training_data(job: TrainJob, examples: DatasetSplits) -> bool:
+def _names_training_data(job: TrainJob) -> bool:
     """Whether the job names its own training data as `data.eval`, as a check that a model can fit it does. That is as
-    deliberate as `data.score_seen_rows`. One source may also hold two splits, whose rows then differ."""
+    deliberate as `data.score_seen_rows`, unless the source holds two splits."""
     sources = job.data.eval.sources if job.data.eval is not None else ()
-    is_named = bool(sources) and {one.source for one in sources} <= {one.source for one in job.data.train}
-    return is_named and examples.findings["overlap"] == len(examples.eval)
+    return bool(sources) and {one.source for one in sources} <= {one.source for one in job.data.train}
 
 
 def _list_own_fingerprints(job: TrainJob, examples: DatasetSplits) -> np.ndarray:

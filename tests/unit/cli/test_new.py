@@ -279,7 +279,7 @@ def test_embed_job_runs_and_its_result_is_served(cli, tmp_path, kind):
 def test_embed_follows_a_split_column_or_the_named_validation_rows(cli, tmp_path):
     rows = [row | {"split": "train" if number < 30 else "test"} for number, row in enumerate(make_rows(40))]
     write_jsonl(Path("pairs.jsonl"), rows)
-    write_jsonl(Path("checked.jsonl"), make_rows(6))
+    write_jsonl(Path("checked.jsonl"), make_rows(46)[40:])
     command = ["new", "train", "--embed", "pairs.jsonl", "--model", save_model(tmp_path / "encoder", "encoder")]
 
     for options, num_held_out in (([], 10), (["--eval", "checked.jsonl"], 6)):

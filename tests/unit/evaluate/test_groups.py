@@ -223,7 +223,7 @@ def test_the_loss_of_a_group_is_that_of_its_rows_alone(tiny_model, tmp_path):
     def evaluate(source, **args):
         sources = [{"source": str(source)}]
         tree = {"name": "test", "storage": job.storage, "model": dump(job.model)}
-        tree["data"] = {"train": sources, "eval": {"sources": sources}}
+        tree["data"] = {"train": sources, "eval": {"sources": sources}, "score_seen_rows": True}
         tree["targets"] = [{"label": "base"}, {"label": "tuned", "adapter": trained.artifact}]
         return run_in_process(EvaluateJob.model_validate(tree | {"evaluate": {"tasks": ["loss"], **args}}))
 

@@ -81,7 +81,7 @@ def test_the_default_of_the_command_is_for_the_rows_that_it_scores(tiny_model, t
 @pytest.mark.parametrize(("held_out", "limit"), [(30, 32), (600, 608)])
 def test_a_new_job_follows_the_validation_references_and_not_one_training_row(tiny_model, tmp_path, held_out, limit):
     train = [make_row(300 * (row % 2), 900 if row == 4 else 24, row) for row in range(130)]
-    validation = [make_row(0, 3, 6), make_row(600, 3, 7), make_row(0, held_out - 3, 8)]
+    validation = [make_row(0, 3, 206), make_row(600, 3, 207), make_row(0, held_out - 3, 208)]
     paths = [str(write_jsonl(tmp_path / name, rows)) for name, rows in [("a.jsonl", train), ("b.jsonl", validation)]]
     job = lmray.new_job(paths[0], eval=paths[1], model=tiny_model, local=True)
     assert job.evaluate.max_new_tokens == limit

@@ -98,6 +98,13 @@ def test_a_training_needs_unseen_validation_rows_unless_it_asks_for_its_own(make
     )
 
 
+def test_every_fraction_of_the_data_has_the_same_validation_rows(make_training, write):
+    job = make_training("curve", range(10), {"sources": [{"source": write(range(4, 20))}]})
+    for fraction in (0.2, 1.0):
+        rows = prepare_training(job.changed({"data.train_fraction": fraction})).examples.eval
+        assert [row.prompt[0]["content"] for row in rows] == [f"Ticket {n}" for n in range(10, 20)]
+
+
 def test_a_run_of_an_earlier_release_keeps_its_validation_rows():
     values, written = upgrade_job({"kind": "train", "data": {"train": [{"source": "rows.csv"}]}}, "job.yaml")
     assert values["data"]["score_seen_rows"] and "data.score_seen_rows" not in written

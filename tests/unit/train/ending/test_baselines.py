@@ -90,7 +90,7 @@ def test_a_failing_baseline_leaves_the_run_and_an_evaluation_has_baselines_only_
         result = run_here(job, tmp_path / "scratch")
     assert result.status == "succeeded" and "ZeroDivisionError" in result.details["baselines"]["failed"]["baselines"]
 
-    data = [str(tmp_path / "train.jsonl")]
+    data = [str(tmp_path / "test.jsonl")]
     whole = run_in_process(make_job(EvaluateCommand(["router"], "decision", data, max_examples=5)))
     assert "baselines" not in whole.details
 
@@ -106,13 +106,14 @@ def test_a_failing_baseline_leaves_the_run_and_an_evaluation_has_baselines_only_
 @pytest.mark.integration
 def test_a_training_and_an_evaluation_compare_only_the_rows_that_the_model_has_not_seen(job, tmp_path):
     write_jsonl(tmp_path / "test.jsonl", make_rows(range(20, 44)))
-    result = run_here(job, tmp_path / "scratch")
+    result = run_here(job.changed({"data.score_seen_rows": True}), tmp_path / "scratch")
     baselines = result.details["baselines"]
     assert (baselines["unseen"]["num_seen"], baselines["unseen"]["num_rows"]) == (10, 14)
     assert baselines["suspects"]["num_checked"] == 30
 
     data = [str(tmp_path / "test.jsonl")]
-    details = run_in_process(make_job(EvaluateCommand(["router", "base"], "decision", data, split=0.5))).details
+    targets = ["router", "base", "data.score_seen_rows=true"]
+    details = run_in_process(make_job(EvaluateCommand(targets, "decision", data, split=0.5))).details
     unseen = details["baselines"]["unseen"]
     assert unseen["num_seen"] == details["seen_rows"]["router"] == details["rows"] - unseen["num_rows"]
 
