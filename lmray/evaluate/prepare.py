@@ -209,8 +209,8 @@ def _prepare_language_models(
         job = _drop_chosen_loss(job)
         _check_no_task_counts_tokens(job, models[label], base)
     is_test_file = job.data and job.data.eval and job.data.eval.sources == job.data.train  # from `lmray evaluate`
-    trained = () if is_test_file else examples.train
-    check_retention(job.evaluate.tasks, tokenizer, trained, stop_token_ids=read_stop_token_ids(base.folder))
+    training_rows = () if is_test_file else examples.train
+    check_retention(job.evaluate.tasks, tokenizer, training_rows, stop_token_ids=read_stop_token_ids(base.folder))
     context = _find_context(job, base, models)
     if job.local_targets and episode_task is None:  # the length of an episode is part of its task
         job = choose_max_length(job, tokenizer, scored, base.folder, context)
