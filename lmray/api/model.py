@@ -22,6 +22,7 @@ from lmray.config.installation import require_full_install
 from lmray.context import Result
 from lmray.data.question import format_choice
 from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.evaluate.verdict import PromotionRefusedError
 from lmray.models.saved import SavedBase, SavedModel, is_saved_folder
 from lmray.result_details import ModelDetails
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, check_stage, describe_newest
@@ -226,15 +227,22 @@ class Model:
         )
         return target
 
-    def promote(self, stage: Literal["candidate", "staging", "production"], *, yes: bool = False) -> None:
+    def promote(
+        self, stage: Literal["candidate", "staging", "production"], *, yes: bool = False, force: bool = False
+    ) -> None:
         """Assigns `stage` to this version, as `lmray artifacts promote` does.
 
-        The promotion is recorded in the audit log, and the old and the new score are logged. Warnings name each gate
-        that has refused this version, and each endpoint that cannot follow the promotion.
+        The promotion is recorded in the audit log, and the old and the new score are logged. Warnings name each
+        endpoint that cannot follow the promotion.
+
+        Args:
+            stage: The stage to move.
+            yes: Confirms a colleague's version, if the model was opened by a bare `NAME`.
+            force: Promotes a version that is refused for production. The audit log records it.
 
         Raises:
-            ArtifactError: The model was opened from a folder. Or it was opened by a bare `NAME`, a colleague made this
-                version, and `yes` is not set.
+            ArtifactError: The version is refused for production, because it has failed a gate or its check, or because
+                its scores speak against it. Or the model was opened from a folder, or it needs `yes`.
         """
         check_stage(stage)
         version = self._require_version("promoted")
@@ -246,12 +254,17 @@ class Model:
         if self._is_newest and self._is_cluster_implied and (newer := self.location.describe_newer_local_version(ref)):
             logger.warning(newer)
 
+        hint = f'to promote it all the same: `model.promote("{stage}", force=True)`'
         if self.location.address is not None:
-            self.location.run_command(["artifacts", "promote"], [ref, stage])
+            flags = ["--force"] if force else []
+            try:
+                self.location.run_command(["artifacts", "promote", *flags], [ref, stage])
+            except PromotionRefusedError as error:
+                raise PromotionRefusedError(error.where, error.found, hint=hint) from None
         else:
             from lmray.serve.promotion import promote_version
 
-            promoted = promote_version(self._open_registry(), ref, stage)
+            promoted = promote_version(self._open_registry(), ref, stage, force=force, hint=hint)
             if promoted.scores is not None:
                 logger.info(str(promoted.scores))
             for warning in promoted.warnings:

@@ -105,7 +105,7 @@ def add(
     from lmray.models.importing.folder import ImportRequest
     from lmray.models.loading.adapter_folder import read_adapter_folder
     from lmray.models.pooling.spec import LABELS
-    from lmray.serve.promotion import promote_version
+    from lmray.serve.promotion import promote_version, suggest_force
     from lmray.store.artifacts.artifact import check_stage
 
     if stage is not None:
@@ -116,7 +116,8 @@ def add(
     with clean_stdout(as_json):
         added = import_artifact(registry, request, check_served=read_adapter_folder)
     if stage is not None:
-        _print_promotion(promote_version(registry, added.artifact.ref, stage))
+        hint = f"it is registered; {suggest_force(added.artifact.ref, store)}"
+        _print_promotion(promote_version(registry, added.artifact.ref, stage, hint=hint))
     for note in added.notes:
         print_stderr(f"note: {note}")
     summary = summarize_version(added.artifact, registry.stages(name)) | {"notes": list(added.notes)}
@@ -146,13 +147,20 @@ def promote(
     store: StoreOption = None,
     as_json: AsJson = False,
     yes: Yes = False,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Promote a version that is refused for production. The audit log records it."),
+    ] = False,
 ) -> None:
-    """Assign a stage to a version. Endpoints that serve the stage switch to it."""
-    from lmray.serve.promotion import promote_version
+    """Assign a stage to a version. Endpoints that serve the stage switch to it.
+
+    Production refuses a version that has failed a gate or its check, or whose scores speak against it.
+    """
+    from lmray.serve.promotion import FORCE_HINT, promote_version
 
     registry = _open_registry(store)
-    artifact = confirm_promotion(registry, artifact, stage, yes=yes)
-    promoted = promote_version(registry, artifact, stage)
+    artifact = confirm_promotion(registry, artifact, stage, yes=yes, force=force)
+    promoted = promote_version(registry, artifact, stage, force=force, hint=FORCE_HINT)
     _print_promotion(promoted)
     version = promoted.version
     value = {"artifact": version.ref, "stage": stage} | promoted.to_json()

@@ -129,11 +129,11 @@ def _shorten(text: str, width: int = 150) -> str:
 
 def _promote_and_export(trained: Result) -> Path:
     from lmray.models.exporting.export import export
-    from lmray.serve.promotion import promote_version
+    from lmray.serve.promotion import promote_version, suggest_force
 
     artifacts = Artifacts(open_store())
     assert trained.artifact is not None
-    promoted = promote_version(artifacts, trained.artifact, "production")
+    promoted = promote_version(artifacts, trained.artifact, "production", hint=suggest_force(trained.artifact, None))
     artifact = promoted.version
     print_stderr(f"  {artifact.ref} is now {artifact.name}@production")
     for warning in promoted.warnings:

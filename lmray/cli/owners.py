@@ -1,5 +1,4 @@
-"""The questions before a command touches a colleague's run or version, or promotes a version that a gate has refused.
-Only a person at a terminal is asked."""
+"""The questions before a command touches a colleague's run or version. Only a person at a terminal is asked."""
 
 from __future__ import annotations
 
@@ -19,14 +18,14 @@ CONFIRM_RESTART = "confirm-restart"
 """The hidden command of `lmray runs` by which `lmray submit` has the cluster look at its store."""
 
 
-def confirm_promotion(registry: Artifacts, artifact: str, stage: str, *, yes: bool) -> str:
-    """Asks if a gate has refused the version, or if a name alone means a colleague's version. Who types `NAME@VERSION`
-    has chosen the version, and is not asked.
+def confirm_promotion(registry: Artifacts, artifact: str, stage: str, *, yes: bool, force: bool) -> str:
+    """Asks if a name alone means a colleague's version. Who types `NAME@VERSION` has chosen the version, and is not
+    asked. Neither is anybody about a promotion that is then refused.
 
     Returns the reference to promote. After a question it is `NAME@VERSION`, so that no version that is registered
     meanwhile takes the place of the confirmed version.
     """
-    from lmray.serve.promotion import propose_promotion
+    from lmray.serve.promotion import FORCE_HINT, propose_promotion
     from lmray.store.artifacts.artifact import ArtifactRef, describe_newest
     from lmray.store.artifacts.stages import STAGES
     from lmray.store.audit.owners import is_colleague
@@ -37,7 +36,10 @@ def confirm_promotion(registry: Artifacts, artifact: str, stage: str, *, yes: bo
 
     proposed = propose_promotion(registry, artifact, stage)
     version = proposed.version
-    facts = proposed.describe_refusals()
+    if proposed.is_refused and not force:
+        raise proposed.make_error(FORCE_HINT)
+
+    facts = []
     if at is None and is_colleague(version.owner):
         facts.append(f"The {describe_newest(version)}.")
 

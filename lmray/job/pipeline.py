@@ -89,6 +89,9 @@ class Promotion(ShortSection):
     """`NAME@VERSION`, like `${steps.train.artifact}`."""
     stage: Literal["candidate", "staging", "production"] = "production"
     """The stage that the version is promoted to."""
+    force: bool = False
+    """Promotes to production although the verdict refuses the version, as `--force` does. The audit log records it. A
+    failed gate of this pipeline still ends the pipeline."""
 
 
 class Export(ShortSection):

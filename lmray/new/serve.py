@@ -16,9 +16,10 @@ from lmray.job.serve import DEFAULT_STAGE, SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase, SavedModel
 from lmray.serve.access import check_port
-from lmray.serve.first_promotion import describe_failed_gate, is_unused_stage
+from lmray.serve.first_promotion import is_unused_stage
 from lmray.serve.key_store import list_key_stores
 from lmray.serve.models.team_models import is_team_artifact
+from lmray.serve.promotion import PRODUCTION, propose_promotion
 from lmray.serve.unmerged import find_reason_to_merge
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.audit.owners import format_owner, is_colleague
@@ -106,7 +107,8 @@ def _find_reason_not_to_promote(registry: Artifacts, version: Artifact, *, is_na
     is_anonymous = str(version.owner).startswith("job:")  # a plain `ray job submit`, which may be the user's own
     if not is_named and not is_anonymous and is_colleague(version.owner):
         return "it is a colleague's, and the command did not name it"
-    return describe_failed_gate(registry, version)
+    proposed = propose_promotion(registry, version.ref, PRODUCTION)
+    return proposed.describe_refusal() if proposed.is_refused else None
 
 
 def _is_served_by_default(registry: Artifacts, name: str) -> bool:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -38,15 +36,14 @@ from lmray.pipeline.rescoring import ScoringStoppedError, read_scores
 from lmray.pipeline.resolve import export_folder, extract_outputs
 from lmray.programs import JobRunner
 from lmray.result_details import EvaluationDetails
-from lmray.serve.promotion import ProposedPromotion, promote_version
-from lmray.store.artifacts.artifact import Artifacts
-from lmray.store.artifacts.verdicts import Verdict, record_verdict
+from lmray.serve.promotion import promote_version, propose_promotion, suggest_force
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.verdicts import Verdict, list_refusals, record_verdict
 from lmray.store.audit.log import record as record_in_audit_log
 from lmray.store.runs.archive import archive_runs, is_run_conflict
 from lmray.store.storage.bucket_store import is_bucket_url
 from lmray.store.storage.scratch import open_scratch
 from lmray.store.storage.store import open_store
-from lmray.store.storage.target import format_local_option
 
 logger = get_logger(__name__)
 
@@ -156,8 +153,8 @@ def run_step(step: ReadyStep, started: StepRecord, run: JobRunner, call: Callabl
 
 
 def _promote(step: ReadyStep, config: Promotion) -> str:
-    """Raises ArtifactError if a gate has refused the version. Raises it too if production, or the version that is to
-    replace production, is not the version that the gates saw."""
+    """Raises ArtifactError if the verdict is against the version. Raises it too if production, or the version that is
+    to replace production, is not the version that the gates saw."""
     artifacts = Artifacts(open_store(step.pipeline.storage))
     version = artifacts.find(config.artifact)
 
@@ -171,9 +168,10 @@ def _promote(step: ReadyStep, config: Promotion) -> str:
                 hint = "rerun the command, which compares the versions that are there now"
                 raise ArtifactError(f"artifact `{version.name}`", found, hint=hint)
 
-    approve = partial(_refuse_failed_gates, step)
+    hint = suggest_force(version.ref, step.pipeline.storage)
+    force = config.force or _is_waived(step, artifacts, version)
     check_production = check if config.stage == PRODUCTION_STAGE else None
-    promoted = promote_version(artifacts, version.ref, config.stage, approve=approve, check=check_production)
+    promoted = promote_version(artifacts, version.ref, config.stage, force=force, hint=hint, check=check_production)
     if promoted.scores is not None:
         logger.info("%s: %s", step.name, promoted.scores)
     for warning in promoted.warnings:
@@ -181,29 +179,14 @@ def _promote(step: ReadyStep, config: Promotion) -> str:
     return version.ref
 
 
-def _refuse_failed_gates(step: ReadyStep, proposed: ProposedPromotion) -> None:
-    """Raises ArtifactError if a gate, of this pipeline or of another pipeline, has refused the version."""
-    version = proposed.version
-    if proposed.previous is not None and proposed.previous.id == version.id:  # somebody has overruled the gate
-        return
-
-    for refusal in proposed.refusals:
-        if _is_waived(step, proposed.stage, refusal):
-            continue
-        storage = step.pipeline.storage
-        place = f" --store {shlex.quote(storage)}" if storage else format_local_option()
-        hint = f"to promote it all the same: lmray artifacts promote {version.ref} {proposed.stage}{place}"
-        raise ArtifactError(f"promotion to {proposed.stage}", refusal.describe_refusal(version), hint=hint)
-
-
-def _is_waived(step: ReadyStep, stage: str, refusal: Verdict) -> bool:
-    """Whether the pipeline's own file lets the promotion `step` go on, although a gate has refused the version."""
-    if refusal.pipeline != step.pipeline.name or refusal.step not in step.pipeline.steps:
-        return False
-    if not step.pipeline.steps[refusal.step].gate:  # the user has removed the gate
-        return True
-    # A gate that evaluates `NAME@staging` can check the version again only after the version is in that stage.
-    return refusal.step not in step.completed and stage != PRODUCTION_STAGE
+def _is_waived(step: ReadyStep, artifacts: Artifacts, version: Artifact) -> bool:
+    """Whether all that speaks against `version` are gates of this pipeline, which the user has removed since."""
+    steps = step.pipeline.steps
+    removed = set[str]()
+    for refusal in list_refusals(artifacts.store, version):
+        if refusal.pipeline == step.pipeline.name and refusal.step in steps and not steps[refusal.step].gate:
+            removed.add(refusal.describe_refusal())
+    return bool(removed) and removed.issuperset(propose_promotion(artifacts, version.ref, PRODUCTION_STAGE).objections)
 
 
 def _pin_candidate(job: Job, version: str | None) -> Job:

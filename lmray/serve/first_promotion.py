@@ -9,12 +9,12 @@ from functools import partial
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
+from lmray.evaluate.verdict import PromotionRefusedError
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
-from lmray.serve.promotion import ProposedPromotion, promote_version
-from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
+from lmray.serve.promotion import PRODUCTION, promote_version, propose_promotion, suggest_force
+from lmray.store.artifacts.artifact import ArtifactRef, Artifacts, describe_newest
 from lmray.store.artifacts.stages import STAGES
-from lmray.store.artifacts.verdicts import list_refusals
 from lmray.store.audit.owners import is_colleague
 from lmray.store.storage.store import open_store
 
@@ -30,21 +30,14 @@ def is_unused_stage(registry: Artifacts, ref: ArtifactRef) -> bool:
     return ref.at in STAGES and all(change["stage"] != ref.at for change in registry.stage_history(ref.name))
 
 
-def describe_failed_gate(registry: Artifacts, version: Artifact) -> str | None:
-    """Says which gate has refused `version`, and has not passed it since; None if there is none."""
-    refusals = list_refusals(registry.store, version)
-    return refusals[-1].describe_refusal(version) if refusals else None
-
-
 def initialize_stages(job: ServeJob, actor: str | None = None) -> None:
     """Promotes the newest version to each unused stage of `job`, if the job asks for that. Raises ArtifactError."""
     for ref, newest in _find_first_versions(job).items():
         registry = Artifacts(open_store(job.storage), actor=actor, audit_details={"endpoint": job.name})
         check = partial(_check_unused, registry, ref)
+        hint = suggest_force(str(newest), job.storage)
         try:
-            promoted = promote_version(
-                registry, newest, str(ref.at), approve=_refuse_failed_gate, check=check, names_endpoints=False
-            )
+            promoted = promote_version(registry, newest, str(ref.at), hint=hint, check=check, names_endpoints=False)
         except _StageUsedError:
             continue
         except OSError as error:
@@ -59,16 +52,6 @@ def initialize_stages(job: ServeJob, actor: str | None = None) -> None:
             logger.warning("%s: %s", job.name, warning)
         if is_colleague(version.owner, actor):
             logger.warning("%s: the %s", job.name, describe_newest(version))
-
-
-def _refuse_failed_gate(proposed: ProposedPromotion) -> None:
-    if proposed.refusals:
-        raise _make_gate_error(proposed.version, proposed.stage, proposed.describe_refusals()[-1])
-
-
-def _make_gate_error(version: Artifact, stage: str, failure: str) -> ArtifactError:
-    hint = f"to serve it all the same: lmray artifacts promote {version.ref} {stage}"
-    return ArtifactError(f"artifact `{version.name}@{stage}`", f"is empty, and the newest version {failure}", hint=hint)
 
 
 def _check_unused(registry: Artifacts, ref: ArtifactRef) -> None:
@@ -95,7 +78,7 @@ def assume_first_versions(job: SingleModelJob) -> SingleModelJob:
 
 
 def _find_first_versions(job: ServeJob) -> dict[ArtifactRef, ArtifactRef]:
-    """Each unused `NAME@STAGE` of `job` -> the newest `NAME@VERSION`. Raises ArtifactError if a gate refused it."""
+    """Each unused `NAME@STAGE` of `job` -> the newest `NAME@VERSION`. Raises ArtifactError if that is refused."""
     if not job.initialize_stages:
         return {}
 
@@ -110,6 +93,10 @@ def _find_first_versions(job: ServeJob) -> dict[ArtifactRef, ArtifactRef]:
     # The plan refuses an unknown name, after the checks that come first, such as that of the keys.
     newest = {ref: registry.find(ref.name) for ref in unused if ref.name in registry.names()}
     for ref, version in newest.items():
-        if failure := describe_failed_gate(registry, version):
-            raise _make_gate_error(version, str(ref.at), failure)
+        if ref.at != PRODUCTION:
+            continue
+        proposed = propose_promotion(registry, version.ref, PRODUCTION)
+        if proposed.is_refused:
+            found = f"is empty, and the newest version {proposed.describe_refusal()}"
+            raise PromotionRefusedError(f"artifact `{ref}`", found, hint=suggest_force(version.ref, job.storage))
     return {ref: ArtifactRef.parse(version.ref) for ref, version in newest.items()}

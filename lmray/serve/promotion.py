@@ -1,23 +1,34 @@
 """The one function that promotes: for the command, Python, pipelines, the console and starting endpoints.
 
-It pins the version, finds what speaks against the promotion, and reports the scores. Its callers differ only in what
-they do about a gate's refusal: they refuse too, ask a person, or pass the warning on.
+It pins the version, asks the verdict if the stage is production, and reports the scores.
 """
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
+from itertools import islice
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
+from lmray.evaluate.verdict import Evidence, Metrics, PromotionRefusedError, find_objections
 from lmray.serve import promotion_warnings
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
-from lmray.store.artifacts.overview import ScoreChange, check_name, compare_main_scores
-from lmray.store.artifacts.stages import check_stage
-from lmray.store.artifacts.verdicts import Verdict, list_refusals
+from lmray.store.artifacts.evaluations import Evaluations
+from lmray.store.artifacts.failed_checks import find_failed_check
+from lmray.store.artifacts.overview import MAX_EVALUATIONS, ScoreChange, check_name, compare_main_scores
+from lmray.store.artifacts.stages import check_stage, has_held
+from lmray.store.artifacts.verdicts import list_refusals
+from lmray.store.audit.log import record
 from lmray.store.audit.owners import is_colleague
+from lmray.store.storage.target import format_local_option
 
+PRODUCTION = "production"
+"""The only stage that the verdict guards."""
+FORCE_HINT = "to promote it all the same, add `--force`, which the audit log records"
+MIN_SIZE_GAIN = 0.05
+"""A version that saves a smaller share of production's bytes counts as equally large."""
 logger = get_logger(__name__)
 
 
@@ -27,15 +38,24 @@ class ProposedPromotion:
 
     version: Artifact
     stage: str
-    previous: Artifact | None
-    """The version that the stage holds; None if the stage is empty, or if that version cannot be read."""
+    held: str | None
+    """The id of the version that the stage holds."""
     scores: ScoreChange | None
     """The main scores of the two versions; None if neither has a score."""
-    refusals: Sequence[Verdict]
-    """The verdicts of the gates that have refused the version."""
+    objections: Sequence[str]
+    """What keeps the version out of production. For another stage, it is not compared with production."""
 
-    def describe_refusals(self) -> list[str]:
-        return [verdict.describe_refusal(self.version) for verdict in self.refusals]
+    @property
+    def is_refused(self) -> bool:
+        return self.stage == PRODUCTION and bool(self.objections)
+
+    def describe_refusal(self) -> str:
+        return f"{self.version.ref} is refused for {PRODUCTION}: {'; '.join(self.objections)}"
+
+    def make_error(self, hint: str | None) -> PromotionRefusedError:
+        """`hint` says how the caller's user overrules the verdict."""
+        found = f"is refused for {PRODUCTION}: {'; '.join(self.objections)}"
+        return PromotionRefusedError(f"artifact `{self.version.ref}`", found, hint=hint)
 
 
 @dataclass(frozen=True)
@@ -56,9 +76,20 @@ class PromotionResult:
         return entries
 
 
+def suggest_force(ref: str, storage: str | None) -> str:
+    """The hint of a refusal, with the command that overrules it in the store at `storage`."""
+    place = f" --store {shlex.quote(storage)}" if storage else format_local_option()
+    return f"to promote it all the same: lmray artifacts promote {ref} {PRODUCTION} --force{place}"
+
+
 def propose_promotion(registry: Artifacts, ref: ArtifactRef | str, stage: str) -> ProposedPromotion:
-    """Reads what `promote_version` would do, and changes nothing. Raises the same errors."""
+    """Reads what `promote_version` would do, with the verdict, and moves no stage.
+
+    Raises:
+        ArtifactError: The stage or the version is unknown, or a record of the version's gates or check is corrupt.
+    """
     check_stage(stage)
+    store = registry.store
     version = registry.find(ref)
     held = registry.stages(version.name).get(stage)
 
@@ -67,10 +98,41 @@ def propose_promotion(registry: Artifacts, ref: ArtifactRef | str, stage: str) -
     try:
         if held is not None:
             previous = registry.find(ArtifactRef(version.name, held))
-        scores = compare_main_scores(registry.store, previous, version)
+        scores = compare_main_scores(store, previous, version)
     except (ArtifactError, OSError) as error:  # a promotion is also the way to replace a damaged version
         logger.warning("cannot compare the scores of %s and %s@%s: %s", version.ref, version.name, stage, error)
-    return ProposedPromotion(version, stage, previous, scores, list_refusals(registry.store, version))
+
+    # Going back is the way out of a bad promotion, so nothing may stand in its way.
+    if has_held(registry.stage_history(version.name), PRODUCTION, version.id):
+        return ProposedPromotion(version, stage, held, scores, ())
+
+    evidence = Evidence(
+        version.metrics,
+        version.origin,
+        evaluations=_read_evaluations(registry, version),
+        gate_refusals=[verdict.describe_refusal() for verdict in list_refusals(store, version)],
+        failed_check=find_failed_check(store, version),
+        change=scores if stage == PRODUCTION else None,
+        replaces_compressed=previous is not None and _is_as_compressed(previous, version),
+    )
+    return ProposedPromotion(version, stage, held, scores, find_objections(evidence))
+
+
+def _read_evaluations(registry: Artifacts, version: Artifact) -> list[Metrics]:
+    """The metrics of the version in its latest evaluations, newest first, but for those of rows that it has seen."""
+    found = []
+    try:
+        for evaluation in islice(Evaluations(registry.store).of_version(version.ref), MAX_EVALUATIONS):
+            if not evaluation.scores.has_seen_rows:
+                found.append(evaluation.metrics)
+    except (ArtifactError, PermissionError) as error:
+        logger.warning("the verdict on %s may lack an evaluation: %s", version.ref, error)
+    return found
+
+
+def _is_as_compressed(previous: Artifact, version: Artifact) -> bool:
+    is_as_small = version.num_bytes > (1 - MIN_SIZE_GAIN) * previous.num_bytes
+    return previous.origin.get("is_compressed", False) and is_as_small
 
 
 def promote_version(
@@ -78,7 +140,8 @@ def promote_version(
     ref: ArtifactRef | str,
     stage: str,
     *,
-    approve: Callable[[ProposedPromotion], None] | None = None,
+    force: bool = False,
+    hint: str | None = None,
     check: Callable[[], None] | None = None,
     names_endpoints: bool = True,
 ) -> PromotionResult:
@@ -87,22 +150,39 @@ def promote_version(
     Args:
         registry: The registry that holds the version.
         ref: The version. A name alone means the version that was registered last. The reference is resolved once, so
-            the version that `approve` saw is promoted, whatever is registered meanwhile.
+            the version that was judged is promoted, whatever is registered meanwhile.
         stage: The stage to move.
-        approve: May raise to prevent the promotion. Without it, a gate's refusal is a warning.
+        force: Overrules a refusal, which the audit log records.
+        hint: Tells the user of a refused version how to set `force`.
         check: May raise to prevent the promotion; see `Artifacts.promote`.
         names_endpoints: Whether the warnings name the endpoints that cannot follow the stage.
 
     Raises:
-        ArtifactError: The stage or the version is unknown, or the version's verdicts are corrupt.
+        PromotionRefusedError: The stage is production, the verdict is against the version, and `force` is not set.
+        ArtifactError: See `propose_promotion`.
     """
     proposed = propose_promotion(registry, ref, stage)
     version = proposed.version
-    if approve is not None:
-        approve(proposed)
-    registry.promote(ArtifactRef(version.name, version.id), stage, check=check)
+    pinned = ArtifactRef(version.name, version.id)
 
-    warnings = proposed.describe_refusals()
+    def check_verdict() -> None:
+        nonlocal proposed
+        if check is not None:
+            check()
+        if stage == PRODUCTION and registry.stages(version.name).get(stage) != proposed.held:
+            proposed = propose_promotion(registry, pinned, stage)  # somebody has promoted another version meanwhile
+        if proposed.is_refused and not force:
+            raise proposed.make_error(hint)
+
+    registry.promote(pinned, stage, check=check_verdict)
+
+    warnings = []
+    if proposed.is_refused:
+        reasons = list(proposed.objections)
+        record(registry.store, "artifact.overrule", version.ref, actor=registry.actor, stage=stage, reasons=reasons)
+        warnings.append(f"the verdict against {version.ref} is overruled: {'; '.join(reasons)}")
+    elif proposed.objections:
+        warnings.append(proposed.describe_refusal())
     if "@" not in str(ref) and is_colleague(version.owner, registry.actor):
         warnings.append(f"the {describe_newest(version)}")
     if names_endpoints:
@@ -113,7 +193,7 @@ def promote_version(
 
 
 def roll_back_stage(registry: Artifacts, name: str, stage: str) -> PromotionResult:
-    """Points a stage at its previous version. No gate is asked, and no scores are read.
+    """Points a stage at its previous version. The verdict is not asked, and no scores are read.
 
     Raises:
         ArtifactError: The name or the stage is unknown, or the stage has no previous version.

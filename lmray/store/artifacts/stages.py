@@ -112,6 +112,11 @@ def list_earlier_versions(log: StageEntries, stage: str) -> list[str]:
     return list(dict.fromkeys(earlier))
 
 
+def has_held(log: StageEntries, stage: str, version: str) -> bool:
+    """Whether `stage` holds the version with the id `version`, or ever has."""
+    return any(version in (change["version"], change["previous"]) for change in _changes(log, stage))
+
+
 def make_corrupt_error(store: Store, key: str, problem: str) -> ArtifactError:
     hint = "restore it from a backup of the store, or remove it and lose its content"
     return ArtifactError(f"{store.location}/{key}", f"is corrupt: {problem}", hint=hint)

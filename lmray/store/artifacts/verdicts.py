@@ -5,15 +5,20 @@ The verdicts outlast the pipeline's run. They are no part of the version's id, r
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass
+from typing import Any
 
 from pydantic import TypeAdapter
 
+from lmray.errors import ArtifactError
 from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.registrations import read_registrations
 from lmray.store.artifacts.stages import encode_document, make_corrupt_error
-from lmray.store.audit.log import AuditLog
+from lmray.store.audit.log import ENTRIES_PER_READ, AuditLog
 from lmray.store.storage.store import Store
-from lmray.store.upgrade.registry import derive_verdicts
+from lmray.store.upgrade.registry import derive_verdicts, may_have_logged_verdicts
 
 
 @dataclass(frozen=True)
@@ -26,8 +31,8 @@ class Verdict:
     gates: tuple[str, ...] = ()
     """The outcome of each gate, with its numbers."""
 
-    def describe_refusal(self, version: Artifact) -> str:
-        refusal = f"{version.ref} did not pass the gate of step `{self.step}` in pipeline `{self.pipeline}`"
+    def describe_refusal(self) -> str:
+        refusal = f"it did not pass the gate of step `{self.step}` in pipeline `{self.pipeline}`"
         return f"{refusal} ({'; '.join(self.gates)})" if self.gates else refusal
 
 
@@ -67,9 +72,35 @@ def verdicts_key(version: Artifact) -> str:
 
 def _decode(store: Store, version: Artifact, document: bytes | None) -> list[Verdict]:
     if document is None:
-        entries = map(vars, AuditLog(store).read(newest_first=True))
-        return [Verdict(**fields) for fields in derive_verdicts(entries, version.ref)]
+        return _search_audit_log(store, version)
     try:
         return _VERDICTS.validate_json(document)
     except ValueError:
         raise make_corrupt_error(store, verdicts_key(version), "not a list of verdicts") from None
+
+
+def _search_audit_log(store: Store, version: Artifact) -> list[Verdict]:
+    """The verdicts on a version without a file of verdicts. A long search writes that file, so it is not repeated."""
+    registered = None
+    with suppress(ArtifactError):
+        registered = read_registrations(store, version.name).get(version.id)
+    if not may_have_logged_verdicts(created=version.created, registered=registered):
+        return []
+
+    num_read = 0
+
+    def read_entries() -> Iterator[Mapping[str, Any]]:
+        nonlocal num_read
+        try:
+            for entry in AuditLog(store).read(newest_first=True):
+                num_read += 1
+                yield vars(entry)
+        except PermissionError:
+            num_read = 0  # a user who may read the whole log must search it again
+            raise
+
+    found = derive_verdicts(read_entries(), version.ref)
+    if num_read > ENTRIES_PER_READ:
+        with suppress(OSError):  # the store may be read-only
+            store.compare_and_swap(verdicts_key(version), None, encode_document(found))
+    return [Verdict(**fields) for fields in found]

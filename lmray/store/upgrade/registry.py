@@ -15,13 +15,16 @@ from typing import Any
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
 from lmray.store.storage.store import Store
-from lmray.store.upgrade.formats import split_format, with_format
+from lmray.store.upgrade.formats import split_format
 
 _STAGE_LOG = "log"
 _SCORE_DIGESTS = "score-digests"
-_EVALUATION_DETAILS = "evaluation-details"
-SIDE_FOLDERS = (_STAGE_LOG, _SCORE_DIGESTS, _EVALUATION_DETAILS)
+_LATER_FIELDS = "fields"
+"""In the file of an evaluation's digests, the key of the fields that format 0 lacks. No metric has this name."""
+SIDE_FOLDERS = (_STAGE_LOG, _SCORE_DIGESTS)
 """The folders of an artifact that hold parts of its records of format 0. They go with the artifact's last version."""
+_MAX_REGISTRATION_S = 60.0
+"""A registration that ends this soon after a version's creation is the version's first."""
 logger = get_logger(__name__)
 
 
@@ -67,8 +70,7 @@ def upgrade_stages(record: Any, store: Store, name: str) -> list[dict[str, Any]]
 
 
 def upgrade_evaluation(record: Mapping[str, Any], store: Store, key: str) -> dict[str, Any]:
-    """Returns the fields of the evaluation at `key`. In format 0, the later fields are in a second file. Up to 0.5.0,
-    that file had only the digests, if there were any.
+    """Returns the fields of the evaluation at `key`. In format 0, its digests are in a second file, if it has any.
 
     Raises ArtifactError if that file is corrupt.
     """
@@ -76,41 +78,37 @@ def upgrade_evaluation(record: Mapping[str, Any], store: Store, key: str) -> dic
     if number > 0:
         return fields
 
-    details_key = _get_side_key(key, _EVALUATION_DETAILS)
-    details = _read_side_file(store, details_key)
-    if details is not None:
-        return fields | split_format(details, f"{store.location}/{details_key}")[1]
-
-    # A regression check took any such record for its baseline.
-    fields["check"] = "failed" if fields.get("worse") else "passed"
-    fields["digests"] = _read_side_file(store, _get_side_key(key, _SCORE_DIGESTS)) or {}
-    return fields
-
-
-def _read_side_file(store: Store, key: str) -> dict[str, Any] | None:
-    content = store.get(key)
+    digests_key = _get_digests_key(key)
+    content = store.get(digests_key)
     try:
-        return None if content is None else dict(json.loads(content))
+        fields["digests"] = {} if content is None else dict(json.loads(content))
+        # Up to 0.5.0, a regression check took any record for its baseline.
+        fields |= fields["digests"].pop(_LATER_FIELDS, {"check": "failed" if fields.get("worse") else "passed"})
     except (ValueError, TypeError):
-        where = f"{store.location}/{key}"
+        where = f"{store.location}/{digests_key}"
         raise ArtifactError(where, "does not hold the digests of scores", hint="remove the file") from None
+    return fields
 
 
 def downgrade_evaluation(fields: Mapping[str, Any], key: str) -> dict[str, dict[str, Any]]:
     """Returns the documents of format 0 for the evaluation at `key`, by their keys, in the order of writing."""
     record = dict(fields)
-    details = {name: record.pop(name) for name in ("digests", "intervals", "differences", "check")}
+    digests = dict(record.pop("digests"))
+    digests[_LATER_FIELDS] = {name: record.pop(name) for name in ("intervals", "differences", "check")}
 
-    # The record comes last, so that no reader finds it without the other files.
-    documents = {_get_side_key(key, _EVALUATION_DETAILS): with_format(details)}
-    if details["digests"]:
-        documents[_get_side_key(key, _SCORE_DIGESTS)] = details["digests"]
-    return documents | {key: record}
+    # The digests come first, so that no reader finds the record without them.
+    return {_get_digests_key(key): digests, key: record}
 
 
-def _get_side_key(evaluation_key: str, folder: str) -> str:
+def _get_digests_key(evaluation_key: str) -> str:
     artifact, _, file = evaluation_key.rsplit("/", 2)
-    return f"{artifact}/{folder}/{file}"
+    return f"{artifact}/{_SCORE_DIGESTS}/{file}"
+
+
+def may_have_logged_verdicts(*, created: float, registered: float | None) -> bool:
+    """Whether gates of a release before 0.5.0 may have checked a version, which was `created` and last `registered` at
+    these times. Those releases recorded no registrations, but a later release may have registered the version again."""
+    return registered is None or registered - created > _MAX_REGISTRATION_S
 
 
 def derive_verdicts(audit_entries: Iterable[Mapping[str, Any]], ref: str) -> list[dict[str, Any]]:

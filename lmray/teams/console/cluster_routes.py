@@ -68,16 +68,17 @@ class ClusterRoutes:
         await self._runs.check_run(http, name)
         return await call_store(lambda: self._get_follower(name).describe())
 
-    async def promote_trial(self, http: Request, name: str, id: str) -> dict[str, Any]:
+    async def promote_trial(self, http: Request, name: str, id: str, force: bool = False) -> dict[str, Any]:
         await self._runs.check_run(http, name)
 
         def promote() -> dict[str, Any]:
-            from lmray.serve.promotion import promote_version
             from lmray.sweep.overview import register_finished_trial
+            from lmray.teams.console.versions import promote_from_console
 
             registry = Artifacts(self._store, actor=get_actor(http))
             version = register_finished_trial(self._pull_trial(name, id), id, registry)
-            return {"artifact": version.ref} | promote_version(registry, version.ref, "production").to_json()
+            report = promote_from_console(registry, version.ref, force=force, names_endpoints=True)
+            return {"artifact": version.ref} | report
 
         return await call_store(promote)
 

@@ -125,9 +125,10 @@ class TeamRoutes:
     async def list_models(self, http: Request) -> dict[str, Any]:
         return {"data": await self._teams.call(describe_models, self._jobs.records, self._teams.authorize(http)[0])}
 
-    async def promote(self, http: Request) -> dict[str, Any]:
-        """`{"model": NAME}`, the name of a version, which its model's production name answers with from now on."""
-        return await self._change(http, is_rollback=False)
+    async def promote(self, http: Request, force: bool = False) -> dict[str, Any]:
+        """`{"model": NAME}`, the name of a version, which its model's production name answers with from now on.
+        `?force=true` overrules a refusal."""
+        return await self._change(http, is_rollback=False, force=force)
 
     async def roll_back(self, http: Request) -> dict[str, Any]:
         """`{"model": NAME}`, a production name, which gets its previous version."""
@@ -177,12 +178,12 @@ class TeamRoutes:
             base=record.request.model if has_keys else None,
         )
 
-    async def _change(self, http: Request, *, is_rollback: bool) -> dict[str, Any]:
+    async def _change(self, http: Request, *, is_rollback: bool, force: bool = False) -> dict[str, Any]:
         key = get_auth(http).require_training(http)
         body = parse_body(await read_body(http, self._limits))
         if not isinstance(body, dict) or body.keys() != {"model"} or not isinstance(body["model"], str):
             raise RequestError("model", "is missing, or is not the only field", allowed='{"model": "ft:..."}')
-        options = {"key": key, "actor": get_actor(http), "is_rollback": is_rollback}
+        options = {"key": key, "actor": get_actor(http), "is_rollback": is_rollback, "force": force}
         model = await self._teams.call(change_production, self._jobs.records, body["model"], **options)
         self._router.expire_fine_tuned()
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from lmray.evaluate.verdict import PromotionRefusedError
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.keys import ApiKey, get_team
 from lmray.serve.promotion import promote_version
@@ -30,10 +31,11 @@ def describe_models(jobs: JobRecords, team: str) -> list[dict[str, Any]]:
 
 
 def change_production(
-    jobs: JobRecords, name: str, *, key: ApiKey | None, actor: str, is_rollback: bool
+    jobs: JobRecords, name: str, *, key: ApiKey | None, actor: str, is_rollback: bool, force: bool
 ) -> dict[str, Any]:
     """Promotes the version `name`, or rolls the production name `name` back, and describes the model. Raises HttpError:
-    404 unless the key's team has it, 409 if there is nothing to roll back to."""
+    404 unless the key's team has it, 409 if there is nothing to roll back to, or if the version is refused without
+    `force`."""
     team = get_team(key)
     model, at = FineTunedModel.parse(name) or (None, "")
     model = model and model.locate(jobs.store, jobs.endpoint)
@@ -56,8 +58,19 @@ def change_production(
         if warnings := list_call_warnings(registry, version, STAGE):
             report["warnings"] = warnings
     else:  # a team is not told of the other endpoints that share the store
-        report = promote_version(registry, ArtifactRef(model.artifact, at), STAGE, names_endpoints=False).to_json()
+        report = promote_from_console(registry, ArtifactRef(model.artifact, at), force=force, names_endpoints=False)
     return _describe_model(registry, model, _find_jobs(jobs, team)) | report
+
+
+def promote_from_console(
+    registry: Artifacts, ref: ArtifactRef | str, *, force: bool, names_endpoints: bool
+) -> dict[str, object]:
+    """Promotes a version to production, and returns what the page shows of that. Raises HttpError (409) if the version
+    is refused. The page knows that error's code, and offers to overrule the verdict."""
+    try:
+        return promote_version(registry, ref, STAGE, force=force, names_endpoints=names_endpoints).to_json()
+    except PromotionRefusedError as error:
+        raise HttpError(409, error_body(f"This version {error.found}", code="promotion_refused")) from None
 
 
 def find_version(jobs: JobRecords, name: str, key: ApiKey | None) -> tuple[FineTunedModel, str]:

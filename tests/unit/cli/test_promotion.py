@@ -9,8 +9,9 @@ import pytest
 import lmray
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.evaluations import Evaluation, Evaluations
+from lmray.store.artifacts.registrations import record_registration, registrations_key
 from lmray.store.artifacts.verdicts import Verdict, list_refusals, record_verdict, verdicts_key
-from lmray.store.audit.log import record
+from lmray.store.audit.log import AuditLog, record
 from lmray.store.metrics.names import SEEN_ROWS
 from lmray.store.storage.store import open_store
 from tests.support.owners import add_version
@@ -75,40 +76,72 @@ def test_a_damaged_version_can_be_replaced(cli, tmp_path):
     assert cli("artifacts", "promote", new.ref, "production").code == 0
 
 
-def test_a_terminal_is_asked_about_a_refused_version_unless_it_was_chosen(cli, place, tmp_path, open_terminal):  # noqa: F811
-    version = add_refused(place.store, tmp_path)
-    terminal = open_terminal(False, False, True)
-    for words in ([version.ref, "candidate"], ["faq", "staging", "--yes"]):
-        result = cli("artifacts", "promote", *words, *place.options)
-        assert result.code == 0 and "nightly" in result.err and "7.27" in result.err
+def test_a_terminal_is_not_offered_a_refused_version(cli, place, tmp_path, open_terminal):  # noqa: F811
+    version = add_version(place.store, tmp_path, "ann")
+    record_verdict(place.store, version.ref, REFUSAL)
+    terminal = open_terminal(True)
 
-    for ref in ("faq", "faq@staging"):
-        assert cli("artifacts", "promote", ref, "production", *place.options).code == 1
-    assert "production" not in Artifacts(place.store).stages("faq")
-    assert cli("artifacts", "promote", "faq", "production", *place.options).code == 0
-    assert len(terminal.questions) == 3 and all("nightly" in question for question in terminal.questions)
+    result = cli("artifacts", "promote", "faq", "production", *place.options)
+    assert result.code == 2 and not terminal.questions
+    assert all(fact in result.err for fact in (version.ref, "nightly", "7.27", "--force"))
+
+    assert cli("artifacts", "promote", "faq", "production", "--force", *place.options).code == 0
+    [question] = terminal.questions
+    assert "ann" in question
 
 
-def test_scripts_and_python_are_warned_of_a_refusal(cli, tmp_path, caplog):
+def test_another_stage_takes_a_refused_version_with_a_warning(cli, tmp_path, caplog):
     version = add_refused(open_store(), tmp_path)
 
     [warning] = json.loads(cli("artifacts", "promote", "faq", "staging", "--json").out)["warnings"]
-    lmray.open_model("faq").promote("production")
+    lmray.open_model("faq").promote("candidate")
 
     assert "nightly" in warning and "nightly" in caplog.text
-    assert Artifacts(open_store()).stages("faq") == {"staging": version.id, "production": version.id}
+    assert Artifacts(open_store()).stages("faq") == {"staging": version.id, "candidate": version.id}
     assert "7.27" in cli("artifacts", "show", "faq").out
+
+
+def add_old_version(store, tmp_path):
+    """A version that a gate has refused before 0.5.0, which recorded neither verdicts nor registrations."""
+    version = add_version(store, tmp_path, "bob")
+    store.remove(registrations_key("faq"))
+    record(store, "gate.fail", version.ref, pipeline="old", step="train")
+    return version
 
 
 def test_a_refusal_of_an_earlier_release_stays_until_its_own_gate_passes(tmp_path):
     store = open_store()
-    version = add_version(store, tmp_path, "bob")
-    record(store, "gate.fail", version.ref, pipeline="old", step="train")
+    version = add_old_version(store, tmp_path)
 
     record_verdict(store, version.ref, Verdict("other", "train", passed=True))
     assert [verdict.pipeline for verdict in list_refusals(store, version)] == ["old"]
     record_verdict(store, version.ref, Verdict("old", "train", passed=True))
     assert list_refusals(store, version) == []
+
+
+def test_a_refusal_of_an_earlier_release_outlasts_another_registration(cli, tmp_path):
+    store = open_store()
+    version = add_old_version(store, tmp_path)
+    record_registration(store, "faq", version.id, at=version.created + 3600)
+    assert "`old`" in cli("artifacts", "promote", "faq", "production").err
+    assert Artifacts(store).stages("faq") == {}
+
+
+def test_the_audit_log_is_searched_only_for_an_old_version_and_a_long_log_once(cli, tmp_path, monkeypatch):
+    store = open_store()
+    old = add_old_version(store, tmp_path)
+    new = add_version(store, tmp_path, "bob")
+    searches = []
+    read = AuditLog.read
+    monkeypatch.setattr(AuditLog, "read", lambda log, **options: searches.append(1) or read(log, **options))
+    monkeypatch.setattr("lmray.store.artifacts.verdicts.ENTRIES_PER_READ", 2)
+
+    assert cli("artifacts", "show", new.ref).code == cli("artifacts", "promote", new.ref, "production").code == 0
+    assert not searches
+
+    assert "`old`" in cli("artifacts", "show", old.ref).out
+    assert cli("artifacts", "promote", old.ref, "production").code == 2
+    assert len(searches) == 1
 
 
 def test_corrupt_verdicts_are_not_taken_for_none(cli, tmp_path):

@@ -23,7 +23,9 @@ def test_another_pipeline_refuses_the_version_until_a_person_promotes_it(fake, m
 
     for name in ("release", "other"):
         [why] = fake(make(BY_NAME, name=name)).details["failed"]
-        assert FAILING in why and f"promote {registry.find('colours').ref} production --store {job.storage}" in why
+        assert (
+            FAILING in why and f"promote {registry.find('colours').ref} production --force --store {job.storage}" in why
+        )
     assert stages() == {}
 
     registry.promote("colours", "production")

@@ -73,6 +73,17 @@ function askForm(name, sample, signal) {
   return h("section.stack.tight", h("h2", "Try it"), form, answer);
 }
 
+/** Posts a promotion. A refused version is promoted only if the user overrules the verdict; else this throws. */
+export async function postPromotion(path, json, signal) {
+  try {
+    return await post(path, json, signal);
+  } catch (error) {
+    const question = `${error.message}\n\nPromote it all the same? The audit log records that you overruled this.`;
+    if (error.code !== "promotion_refused" || !confirm(question)) throw error;
+    return post(`${path}?force=true`, json, signal);
+  }
+}
+
 /** The versions of the model `id`, and how to use it. `shown`: the name of the version whose job is open. */
 export async function modelPanel(id, { session, signal }, shown) {
   const node = h("div.stack"), errors = h("div"), first = await getModel(id, signal);
@@ -86,7 +97,8 @@ export async function modelPanel(id, { session, signal }, shown) {
       announce("The version is deleted");
       return location.assign("#/models");
     }
-    const model = await post(`api/models/${action}`, { model: name }, signal);
+    const send = action === "promote" ? postPromotion : post;
+    const model = await send(`api/models/${action}`, { model: name }, signal);
     announce(`Version ${findVersion(model, model.production).number} is in production`);
     await show(model);
     fill(errors, ...(model.scores ? [h("div.notice", model.scores.text)] : []),

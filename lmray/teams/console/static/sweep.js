@@ -1,10 +1,11 @@
 // A sweep, live: its trials, its front, and the present winner.
 
-import { get, poll, post } from "./api.js";
+import { get, poll } from "./api.js";
 import { scatterChart } from "./chart.js";
 import { actionButton, announce, badge, empty, fill, fillOnChange, h, table, withCode } from "./dom.js";
 import { count, metric } from "./format.js";
 import { connectionNotice } from "./jobs.js";
+import { postPromotion } from "./models.js";
 import { cell, compareAddress, runsView, runView, stateBadge } from "./runs.js";
 
 const POLL_MS = 3000, MAX_COMPARED = 10;
@@ -64,7 +65,7 @@ async function trialsTab(name, signal) {
   const body = h("div.stack"), errors = h("div");
   async function promote(id, { artifact }) {
     if (!confirm(`Put trial ${id} in production as ${artifact}? Endpoints that serve it switch to it.`)) return;
-    const promotion = await post(`${address}/trials/${id}/promote`, undefined, signal);
+    const promotion = await postPromotion(`${address}/trials/${id}/promote`, undefined, signal);
     const { artifact: version, scores, warnings = [] } = promotion;
     fill(errors, h("div.notice.good", h("strong", `Trial ${id} is in production`), " as ", h("code", version)),
       ...(scores ? [h("div.notice", scores.text)] : []),

@@ -182,6 +182,12 @@ def promote_and_roll_back(page, queue: InlineQueue) -> None:
     run_job(queue)
     see(page, "Your model is ready")
     press(page, "link", "Promote and use")
+    questions = []
+    page.once("dialog", lambda dialog: (questions.append(dialog.message), dialog.dismiss()))
+    press(page, "button", "Promote")
+    see(page, "is refused for production")  # one epoch is too little
+    assert "all the same" in questions[0] and page.get_by_text("Version 1 is in production").count()
+    page.once("dialog", lambda dialog: dialog.accept())
     press(page, "button", "Promote")
     see(page, "Version 2 is in production")
     assert ask(page) != first

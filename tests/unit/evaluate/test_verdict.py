@@ -1,0 +1,91 @@
+"""The rules of the verdict at their edges, and what a run records for them."""
+
+from __future__ import annotations
+
+import pytest
+
+from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.macro_f1 import MacroF1
+from lmray.evaluate.verdict import Evidence, describe_comparisons, find_objections
+from lmray.result_details import ModelDetails
+from lmray.store.artifacts.overview import MainScore, ScoreChange
+
+CONSTANT = {"most_frequent_label": {"eval.accuracy": 0.9, "eval.macro_f1": 0.47}}
+WORSE = ScoreChange("a@1", MainScore("eval.f1", 0.9), "a@2", MainScore("eval.f1", 0.5), True, is_worse=True)
+
+
+def judge(details: ModelDetails, **scores: float) -> list[str]:
+    metrics = {name.replace("_", ".", 1): value for name, value in scores.items()}
+    return find_objections(Evidence(metrics, describe_comparisons(details, metrics)))
+
+
+def with_delta(metric: str, delta: float, margin: float, **fields) -> ModelDetails:
+    return ModelDetails(
+        deltas={"tuned": {metric: {"delta": delta, "low": delta - margin, "high": delta + margin}}}, **fields
+    )
+
+
+@pytest.mark.parametrize(
+    ("metrics", "evaluations", "is_refused"),
+    [
+        ({}, [], False),
+        ({"eval.loss": 0.0}, [], False),
+        ({"eval.rougeL": 0.3, "eval.exact_match": 0.0}, [], False),
+        ({"eval.exact_match": 0.0, "eval.loss": 0.1}, [], True),
+        ({}, [{"eval.accuracy": 0.0}], True),
+        ({"eval.accuracy": 0.0}, [{"eval.loss": 0.1}], True),
+        ({"eval.accuracy": 0.8}, [{"eval.accuracy": 0.0}], False),
+    ],
+)
+def test_only_a_main_score_that_is_always_0_counts(metrics, evaluations, is_refused):
+    assert bool(find_objections(Evidence(metrics, {}, evaluations))) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("accuracy", "macro_f1", "is_refused"), [(0.9, 0.47, True), (0.8, 0.7, False), (0.91, 0.4, False)]
+)
+def test_either_score_may_beat_the_most_frequent_label(accuracy, macro_f1, is_refused):
+    evidence = Evidence({"eval.accuracy": accuracy, "eval.macro_f1": macro_f1}, CONSTANT)
+    assert bool(find_objections(evidence)) == is_refused
+
+
+def test_only_a_later_ending_replaces_the_scores_that_are_compared():
+    better = {"eval.accuracy": 0.99}
+    assert find_objections(Evidence({"eval.accuracy": 0.5}, CONSTANT, [better]))
+    assert not find_objections(Evidence({"eval.accuracy": 0.5}, CONSTANT, [better | {"train.loss": 1.0}]))
+
+
+def test_without_baselines_the_most_frequent_label_is_scored_as_its_task_would():
+    task = MacroF1(labels=("a", "b", "c"))
+    rows = [ScoredExample(label, "b", {"macro_f1": 0.0}, (task.labels.index(label), 1)) for label in "abbbc"]
+    constant = describe_comparisons(ModelDetails(), {}, [(task, rows)])["most_frequent_label"]
+    assert constant == pytest.approx({"eval.accuracy": 0.6, "eval.macro_f1": task.aggregate(rows)["macro_f1"]})
+
+
+def test_a_loss_against_the_base_model_counts_beyond_its_interval():
+    assert judge(with_delta("eval.f1", -0.2, 0.1), eval_f1=0.5, base_f1=0.7)
+    assert not judge(with_delta("eval.f1", -0.2, 0.3), eval_f1=0.5, base_f1=0.7)
+    assert judge(with_delta("eval.loss", 0.2, 0.1), eval_loss=0.7, base_loss=0.5)
+    assert not judge(with_delta("eval.loss", -0.2, 0.1), eval_loss=0.5, base_loss=0.7)
+    assert not judge(ModelDetails(), eval_f1=0.5, base_f1=0.7)
+
+
+def test_without_a_paired_interval_the_two_intervals_must_not_overlap():
+    intervals = {"tuned": {"eval.f1": {"low": 0.4, "high": 0.6}}, "base": {"eval.f1": {"low": 0.65, "high": 0.8}}}
+    assert judge(ModelDetails(intervals=intervals), eval_f1=0.5, base_f1=0.7)
+    intervals["base"]["eval.f1"]["low"] = 0.55
+    assert not judge(ModelDetails(intervals=intervals), eval_f1=0.5, base_f1=0.7)
+
+
+@pytest.mark.parametrize("fields", [{"is_pruned": True}, {"quantize": {"quantize": "w4a16"}}])
+def test_a_smaller_model_may_lose_some_of_its_score_but_not_all(fields):
+    assert not judge(with_delta("eval.f1", -0.2, 0.1, **fields), eval_f1=0.5, base_f1=0.7)
+    assert judge(with_delta("eval.f1", -0.7, 0.1, **fields), eval_f1=0.0, base_f1=0.7)
+
+    origin = describe_comparisons(ModelDetails(**fields), {})
+    assert not find_objections(Evidence({}, origin, change=WORSE))
+    assert find_objections(Evidence({}, origin, change=WORSE, replaces_compressed=True))
+
+
+def test_a_merge_is_no_compression():
+    assert judge(with_delta("eval.f1", -0.2, 0.1, quantize={"quantize": "merged"}), eval_f1=0.5, base_f1=0.7)
