@@ -185,7 +185,7 @@ def test_a_followed_job_outlives_the_ingress(company, followed):
 
 
 def test_a_model_is_promoted_and_exported(company, followed):
-    company.run("lmray artifacts promote router production")
+    company.run("lmray artifacts promote router production --force")  # it has trained for two steps
     company.run("lmray artifacts export router adapter --format peft")
     assert (company.folder / "adapter" / "adapter_model.safetensors").exists()
 

@@ -235,7 +235,7 @@ def take_stock_and_stop_the_jobs(upgrade: Upgrade) -> None:
     assert states == {"support": "running", "router": "running", "search": "running", "nightly": "waiting"}
     assert RELEASE_VERSION in old.follow_manual("endpoints list --address $OLD")
 
-    old.lmray("artifacts", "promote", f"faq@{upgrade.versions[1]}", "production", "--address", DASHBOARD)
+    old.lmray("artifacts", "promote", f"faq@{upgrade.versions[1]}", "production", "--force", "--address", DASHBOARD)
     await_answers(upgrade.root / "old-app.log", upgrade.versions[1])
 
     check_new_jobs_are_refused(upgrade)

@@ -66,10 +66,11 @@ def _train_on_rank(rank: int, job: TrainJob, stop: _StopRequest, folder: Path) -
 async def post(artifact: str, route: str, body: Mapping[str, Any]) -> dict[str, Any]:
     """The reply of an endpoint whose job `lmray new serve` has written. No socket is opened."""
     path = Path("endpoint.yaml")
-    scaffold = scaffold_serve_job([artifact], name="drawn", address=("127.0.0.1", 8000, "/"))
-    path.write_text(scaffold.text, encoding="utf-8")
-    job = lmray.load(path)
-    plan = prepare_endpoint(job, is_running=True)
+    with mock.patch("lmray.serve.promotion.find_objections", return_value=[]):  # a tiny model learns too little
+        scaffold = scaffold_serve_job([artifact], name="drawn", address=("127.0.0.1", 8000, "/"))
+        path.write_text(scaffold.text, encoding="utf-8")
+        job = lmray.load(path)
+        plan = prepare_endpoint(job, is_running=True)
 
     async with AsyncExitStack() as stack:
 

@@ -238,7 +238,7 @@ def change_stage(cluster: Cluster, laptop: Laptop, app: App, *words: str) -> str
     num_updates = cluster.count_updates()
     changed = laptop.json("artifacts", *words, "production")
     version = changed["artifact"]
-    assert not changed.get("warnings")
+    assert all("is overruled" in warning for warning in changed.get("warnings", ()))
     app.wait_for(version)
     wait_until(lambda: cluster.count_updates() > num_updates, "the end of the update")
 
@@ -266,10 +266,11 @@ def test_a_month_on_a_cluster(cluster, tmp_path):
     write_jsonl(laptop.folder / "rows.jsonl", tiny_rows())
     model = str(tiny_model_folder(tmp_path / "cluster" / "model", intermediate_size=512))  # wide enough to prune
 
-    # An adapter, and before any promotion its endpoint, with keys.
+    # An adapter and its endpoint, with keys. The tiny model gets no answer right, so its promotions are forced.
     laptop.lmray("artifacts", "add", model, "--name", "base")
     training = laptop.generate("train", "rows.jsonl", "--model", "artifact:base", "--name", "router", "--generate")
     first = laptop.json("submit", training, "--upload", "--wait")["artifact"]
+    laptop.lmray("artifacts", "promote", first, "production", "--force")
     key = laptop.json("keys", "create", "app", "--endpoint", "helpdesk")["key"]
     old_key = laptop.json("keys", "create", "intern", "--endpoint", "helpdesk")["key"]
     port = free_port()
@@ -286,7 +287,7 @@ def test_a_month_on_a_cluster(cluster, tmp_path):
         assert [Artifacts(cluster.store).find(version).kind for version in (first, winner)] == ["adapter", "model"]
         app.wait_for(first)
 
-        assert change_stage(cluster, laptop, app, "promote", winner) == winner
+        assert change_stage(cluster, laptop, app, "promote", "--force", winner) == winner
         assert change_stage(cluster, laptop, app, "rollback", "router") == first
 
         laptop.lmray("keys", "revoke", "intern")

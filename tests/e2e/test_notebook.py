@@ -75,6 +75,6 @@ def test_the_notebook_runs_and_resumes_after_an_interrupt(kernel, shell, tiny_mo
     assert "<img" in outputs["execute_result"][0]["data"]["text/html"]
 
     for code in uses:
-        execute(client, code)
+        execute(client, code.replace('promote("production")', 'promote("production", force=True)'))  # a tiny model
     assert (shell.folder / "notebook-router" / "config.json").is_file()
     assert "production" in Artifacts(store).stages("notebook-router")

@@ -49,7 +49,7 @@ def test_from_rows_to_production_on_the_saved_cluster(head, tiny_model, tmp_path
     assert len(model.generate(["What follows 3?"], max_tokens=4)) == 1  # which downloads the adapter
     with pytest.raises(RemoteError, match="production"):
         lmray.open_model("counter@production")
-    model.promote("production")
+    model.promote("production", force=True)
     assert lmray.open_model("counter@production").artifact == result.artifact
     assert not store.exists()
 
@@ -80,7 +80,7 @@ def test_the_program_that_sweeps(run_program):
 
 
 def test_the_program_that_trains_and_serves(run_program, head):
-    output = run_program("train_and_serve", f"--name numbers --port {free_port()}")
+    output = run_program("train_and_serve", f"--name numbers --port {free_port()} --force")
     job_id, url = re.search(r"job (\S+) will serve \S+ at (\S+)", output).groups()
     endpoint = Run(job_id, connect(head.url))
     body = {"model": "numbers", "messages": [{"role": "user", "content": "What follows 3?"}], "max_tokens": 2}

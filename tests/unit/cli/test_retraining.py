@@ -67,7 +67,7 @@ def test_new_rows_and_labels_become_a_version_of_the_same_artifact(cli, generate
     assert cli(*retrain[1:]).code == 0
     assert registry.find("tickets@production").id == first.id
 
-    assert cli("artifacts", "promote", "tickets", "production").code == 0
+    assert cli("artifacts", "promote", "tickets", "production", "--force").code == 0
     assert "o'clock $HOME" in (registry.checkout(registry.find("tickets@production")) / "decision.json").read_text()
     assert files.items() <= folder_digests(registry.store.root / "runs/tickets.1").items()
     registry.verify(first)
