@@ -120,6 +120,7 @@ def start_day(root, hub, *, has_vllm):
     (day.folder / "job.yaml").write_text(job, encoding="utf-8")
     day.run(f"python {ROOT}/docs/tutorials/tickets.py > tickets.csv")
     day.run("lmray run job.yaml model.dtype=float32")  # as on the nodes, even if this CPU has bfloat16
+    day.run("lmray artifacts promote router production --force --local")  # production may refuse the tiny model
     for command in ("lmray new serve > serve.yaml", "lmray new sweep job.yaml > sweep.yaml"):
         assert command in README
         day.run(command)
@@ -235,6 +236,7 @@ def test_a_day_on_gpus(tmp_path):
         check_training(day, train)
         check_plan(day, sweep)
         check_sweep(day, sweep)
+        day.run(f"lmray artifacts promote router production --force --address {day.url}")
         check_plan(day, serve)
         check_endpoint(day, serve)
         check_colleagues(day)
