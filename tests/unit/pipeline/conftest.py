@@ -38,6 +38,8 @@ EVALUATE = {
     "evaluate": {"tasks": ["exact_match", "loss"]},
 }
 PROMOTE = {"promote": {"artifact": "${steps.train.artifact}", "stage": "production"}}
+FORCE = {"promote": PROMOTE["promote"] | {"force": True}}
+"""For a model that scores 0, as a tiny one does. Its pipeline's gates still hold."""
 
 
 class Fake:

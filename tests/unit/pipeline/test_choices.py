@@ -17,7 +17,7 @@ from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
 from tests.support.in_process import run_in_process
-from tests.unit.pipeline.conftest import EVALUATE, MODEL, PROMOTE, TRAIN
+from tests.unit.pipeline.conftest import EVALUATE, FORCE, MODEL, PROMOTE, TRAIN
 
 STEPS = {"train": {"job": TRAIN}, "evaluate": {"job": EVALUATE}, "promote": PROMOTE}
 WITHOUT_DATA = {name: value for name, value in EVALUATE.items() if name != "data"}
@@ -71,7 +71,7 @@ def test_default_gate_is_on_the_tasks_score(make, changes, metrics, gates):
 
 @pytest.mark.parametrize("was_interrupted", [False, True])
 def test_stored_pipeline_without_a_gate_gets_one_only_for_its_next_version(fake, make, stages, was_interrupted):
-    job = make(STEPS)
+    job = make(STEPS | {"promote": FORCE})
     fake.score = 0.0
     ungated = job.changed({"steps.evaluate.gate": []})
     fake(ungated, stop=lambda: was_interrupted and "train" in fake.ran)

@@ -15,7 +15,7 @@ from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
 from tests.support.in_process import run_in_process
-from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN, Fake
+from tests.unit.pipeline.conftest import EVALUATE, FORCE, PROMOTE, TRAIN, Fake
 
 GATE = "eval.exact_match >= production.eval.exact_match in every group"
 BASE_GATE = "eval.exact_match >= base.exact_match in every group"
@@ -191,7 +191,7 @@ def test_a_real_version_that_has_lost_a_group_is_refused(tiny_model, tmp_path, m
             "output": {"artifact": "colours"},
         }
         gate = ["eval.loss <= production.eval.loss", "eval.loss <= production.eval.loss in every group"]
-        whole = make({"train": {"job": job, "gate": gate}, "promote": PROMOTE}, name=name)
+        whole = make({"train": {"job": job, "gate": gate}, "promote": FORCE}, name=name)
         context = LocalContext(run_folder(whole), scratch=tmp_path / "scratch")
         ran.clear()
         result = pipeline(whole, context, StepExecutor(run))

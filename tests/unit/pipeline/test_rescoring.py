@@ -18,7 +18,7 @@ from lmray.train.record import read_record
 from lmray.train.reporting.compare import RunComparison
 from tests.pooling_models import WORDS, save_model
 from tests.support.in_process import run_in_process
-from tests.unit.pipeline.conftest import PROMOTE, TRAIN
+from tests.unit.pipeline.conftest import FORCE, TRAIN
 
 
 @pytest.mark.slow
@@ -47,7 +47,7 @@ def test_production_of_another_kind_is_scored_on_the_new_rows(tiny_model, tmp_pa
         }
         gate = ["eval.loss <= production.eval.loss", "eval.f1 >= production.eval.f1 - 1"]
         gate.append("eval.cut_off <= production.eval.cut_off + 1")
-        whole = make({"train": {"job": job, "gate": gate}, "promote": PROMOTE}, name=name)
+        whole = make({"train": {"job": job, "gate": gate}, "promote": FORCE}, name=name)
         context = LocalContext(run_folder(whole), scratch=tmp_path / "scratch")
         return pipeline(whole, context, StepExecutor(run)).details["steps"]["train"]
 
@@ -89,7 +89,7 @@ def test_production_is_scored_again_once_under_new_rules(tiny_model, tiny_data, 
 
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(score_digests, "_list_rules", lambda task, rules: [])
-        release("old", 1, {"promote": PROMOTE})
+        release("old", 1, {"promote": FORCE})
     release("new", 2, {})
     release("newer", 3, {})
     assert ran == ["old.train", "new.train", "new.train.production", "newer.train"]
@@ -207,7 +207,7 @@ def test_an_embedder_and_a_language_model_compare_by_decisions_and_never_by_loss
         gate = ["eval.log_loss <= production.eval.log_loss + 99", "eval.loss <= production.eval.loss + 99"]
         if name == "old":
             gate = []
-        whole = make({"train": {"job": job, "gate": gate}, "promote": PROMOTE}, name=name)
+        whole = make({"train": {"job": job, "gate": gate}, "promote": FORCE}, name=name)
         context = LocalContext(run_folder(whole), scratch=tmp_path / "scratch")
         return pipeline(whole, context, StepExecutor(run)).details["steps"]["train"]
 

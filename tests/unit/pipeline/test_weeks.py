@@ -23,7 +23,7 @@ from lmray.store.artifacts.fingerprints import get_fingerprints_key
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from tests.support.in_process import run_in_process
-from tests.unit.pipeline.conftest import PROMOTE
+from tests.unit.pipeline.conftest import FORCE
 
 pytestmark = pytest.mark.slow
 GATES = ["eval.f1 >= production.eval.f1 - 1", "eval.loss <= 100"]
@@ -99,7 +99,7 @@ class Weeks:
             targets = [{"label": "tuned", "adapter": "${steps.train.artifact}"}]
             steps["test"] = {"job": {"kind": "evaluate", **shared, "targets": targets, "evaluate": scoring}}
         steps[gated]["gate"] = GATES
-        steps["promote"] = PROMOTE | {"after": [gated]}
+        steps["promote"] = FORCE | {"after": [gated]}
 
         document = with_overrides(Document("pipeline.yaml", dump(self.make(steps))), overrides)
         job = decode(PipelineJob, document)
@@ -245,7 +245,7 @@ def release_kind(kind, model, folder, make, *, trained, checked, gate):
         "evaluate": {"tasks": ["f1"], "max_new_tokens": 1, "base": False},
         "output": {"artifact": "colours"},
     }
-    job = make({"train": {"job": training, "gate": [gate]}, "promote": PROMOTE})
+    job = make({"train": {"job": training, "gate": [gate]}, "promote": FORCE})
     context = LocalContext(run_folder(job), scratch=folder / "scratch")
     (verdict,) = pipeline(job, context, StepExecutor(run_job)).details["steps"]["train"]["gate"]
     return verdict, scored

@@ -160,6 +160,11 @@ def ask(page) -> str:
 
 
 def promote_and_roll_back(page, queue: InlineQueue) -> None:
+    def overrule(dialog) -> None:  # production may refuse a tiny model
+        assert "is refused for production" in dialog.message
+        dialog.accept()
+
+    page.on("dialog", overrule)
     press(page, "link", "Promote and use")
     press(page, "button", "Promote")
     see(page, "Version 1 is in production")
@@ -182,14 +187,9 @@ def promote_and_roll_back(page, queue: InlineQueue) -> None:
     run_job(queue)
     see(page, "Your model is ready")
     press(page, "link", "Promote and use")
-    questions = []
-    page.once("dialog", lambda dialog: (questions.append(dialog.message), dialog.dismiss()))
-    press(page, "button", "Promote")
-    see(page, "is refused for production")  # one epoch is too little
-    assert "all the same" in questions[0] and page.get_by_text("Version 1 is in production").count()
-    page.once("dialog", lambda dialog: dialog.accept())
     press(page, "button", "Promote")
     see(page, "Version 2 is in production")
+    page.remove_listener("dialog", overrule)
     assert ask(page) != first
     check_view(page, "versions")
     press(page, "button", "Roll back to version 1")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from functools import partial
 
 import openai
 import pytest
@@ -97,7 +98,9 @@ def test_model_is_trained_on_stays_at_its_endpoint_and_is_deleted_with_its_rows(
         assert client.models.delete(second.fine_tuned_model).deleted
         assert [path.name for path in (store / "runs").iterdir()] == [first.id]
         assert second.fine_tuned_model not in [model.id for model in client.models.list()]
-        endpoint.call("POST", "/console/api/models/promote", json={"model": first.fine_tuned_model}).raise_for_status()
+        promote = partial(endpoint.call, "POST", json={"model": first.fine_tuned_model})
+        assert promote("/console/api/models/promote").json()["error"]["code"] == "promotion_refused"  # a tiny model
+        promote("/console/api/models/promote?force=true").raise_for_status()
         with pytest.raises(openai.ConflictError, match="is in production"):
             client.models.delete(first.fine_tuned_model)
         with pytest.raises(openai.BadRequestError, match="not a fine-tuned model"):
