@@ -31,6 +31,8 @@ from lmray.teams.console.versions import change_production
 from lmray.teams.fine_tuned import FineTunedModel
 from tests.unit.cli.test_remote import URL, cluster  # noqa: F401  a fixture
 
+pytestmark = pytest.mark.integration  # each case is cheap, and there are over a hundred
+
 MODEL = FineTunedModel("tiny", "local", "faq")
 NAME = MODEL.artifact
 
