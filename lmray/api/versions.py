@@ -158,9 +158,8 @@ def compare(
 
     Args:
         *targets: `NAME`, `NAME@STAGE`, `NAME@VERSION`, `base`, a folder or a chat server. Differences are measured
-            from `base`, else from the first target. A comparison with `NAME@production` leaves out the rows that a
-            version was trained on.
-        data: Rows in memory, or one or several paths, URLs or `hf:OWNER/NAME`. All rows are scored.
+            from `base`, else from the first target. The rows that a target was trained on are left out.
+        data: Rows in memory, or one or several paths, URLs or `hf:OWNER/NAME`.
         tasks: What to score, such as `["accuracy", "bleu:tokenize=char"]`. The default suits the answers.
         mapping: The columns, such as `{"prompt": "question", "completion": "answer"}`. The default is the mapping of
             the targets' training.
@@ -289,7 +288,9 @@ def _reword(message: str, tables: Tables) -> str:
         return message.removeprefix("--").replace("-", "_")
     message = name_rows(message, tables)
     message = re.sub(r"^(command line|TARGET)\b", "lmray.compare", message)
-    message = re.sub(r"`(data\.bad_rows=skip|data\.over_long=drop)`", r'`"\1"` after the targets', message)
+    message = re.sub(
+        r"`(data\.bad_rows=skip|data\.over_long=drop|data\.score_seen_rows=true)`", r'`"\1"` after the targets', message
+    )
     return re.sub(rf"`{OPTION.pattern}(?: ([^`\n]+))?`", format_argument, message)
 
 

@@ -356,6 +356,10 @@ def _format_details(details: Details) -> list[str]:
     lines = []
     if isinstance(details, TrainingDetails) and details.early_stop:
         lines.append(f"stopped   {details.early_stop}")
+    if isinstance(details, TrainingDetails) and details.production:
+        from lmray.launcher.summary import StoreAccess, list_production_lines
+
+        lines += [f"{line.label:<9} {line.text or line.code}" for line in list_production_lines(details, StoreAccess())]
     if isinstance(details, BatchDetails):
         if details.answers:
             lines.append(f"output    {details.answers}")

@@ -118,7 +118,7 @@ def _list_verdicts(registry: Artifacts, facts: VersionFacts) -> list[str]:
     lines += [_label("baseline", describe_outcome(outcome)) for outcome in version.origin.get("baselines", ())]
     change = propose_promotion(registry, f"{version.name}@{version.id}", "production").scores
     text = "none" if change is None else str(change).removeprefix("score: ")
-    if change is not None and change.is_comparable:
+    if change is not None and change.is_comparable and change.interval is None:
         text += "; a difference may be chance, since these scores have no intervals"
     return [*lines, _label("score", text)]
 

@@ -41,8 +41,7 @@ from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.confidence import TaskScores, summarize_uncertainty
 from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.headline import choose_headline_metric
-from lmray.evaluate.prepare import PreparedEvaluation, find_target_adapter
-from lmray.evaluate.seen_rows import read_target_fingerprints
+from lmray.evaluate.prepare import PreparedEvaluation
 from lmray.evaluate.suspect_labels import SuspectLabel, rank_suspects
 from lmray.job import EvaluateJob
 
@@ -170,9 +169,7 @@ def _find_seen_by_targets(job: EvaluateJob, prepared: PreparedEvaluation, exampl
     is_seen = np.zeros(len(examples), dtype=bool)
     for target in job.local_targets:
         if prepared.seen_rows.get(target.label):
-            model = prepared.models[target.label]
-            contents = read_target_fingerprints(job, model, find_target_adapter(job, target.adapter, model))
-            is_seen |= fingerprints.find_seen(examples, fingerprints.decode_fingerprints(contents))
+            is_seen |= fingerprints.find_seen(examples, prepared.trained[target.label])
     return is_seen
 
 

@@ -13,7 +13,14 @@ from lmray.evaluate.error_page import render_target_errors
 from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.judge_report import render_judge_section
-from lmray.evaluate.metric_table import describe_seen, format_delta, format_metric, format_name, list_compared_metrics
+from lmray.evaluate.metric_table import (
+    describe_left_out,
+    describe_seen,
+    format_delta,
+    format_metric,
+    format_name,
+    list_compared_metrics,
+)
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
 from lmray.result_details import EvaluationDetails
 from lmray.store.metrics.names import get_metric
@@ -53,6 +60,8 @@ def _render_metrics(details: EvaluationDetails) -> Iterator[str]:
     if deltas:
         caption = f"Small print: difference from {reference}, with the {INTERVALS}. Colored if it excludes zero."
         yield render_paragraph(caption, "quiet")
+    if details.left_out_rows:
+        yield render_paragraph(describe_left_out(details.left_out_rows, details.rows))
     yield from map(render_paragraph, describe_seen(details.seen_rows, details.rows))
     yield from map(render_paragraph, describe_usage(details.servers))
     if any(name.endswith("_stderr") for name in targets[reference]):

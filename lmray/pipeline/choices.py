@@ -40,7 +40,7 @@ def inherit_data(job: Job, finished: Job) -> Job:
     assert isinstance(training, TrainJob)
 
     tree = dump_written(job)
-    tree["data"] = dump(training.data)
+    tree["data"] = dump(training.data) | {"score_seen_rows": False}
     if not isinstance(job, EvaluateJob):  # the lengths and the packing are for one model and one method
         tree["data"] = {name: tree["data"][name] for name in RealData.model_fields}
     elif training.data.eval is None:

@@ -27,7 +27,6 @@ from lmray.pipeline.gates import (
     evaluate_gates,
     find_production_version,
     is_current,
-    record_evaluation,
     suggest_unseen_rows,
 )
 from lmray.pipeline.outdated import is_outdated, refuse_outdated
@@ -215,8 +214,6 @@ def _run_job_step(step: ReadyStep, config: Job, started: StepRecord, run: JobRun
         return started.finish(FAILED, error=error, gives=outputs, metrics=metrics)
 
     digests = read_scores(config, result).digests
-    if isinstance(config, EvaluateJob) and not config.tolerances and artifact_of(step.tree, step.name) is not None:
-        record_evaluation(config, result.metrics, run=result.run, digests=digests)
     version = version or result.artifact
     return started.finish(SUCCEEDED, gives=outputs, metrics=metrics, digests=digests, version=version)
 

@@ -14,7 +14,7 @@ _FIELDS = {
     "Canary section": "sticky min_requests",
     "ChatServer section": "timeout_s extra_body headers_file ca_bundle",
     "DataSource section": f"{_SOURCE} image_files",
-    "DataSpec section": "mask_after_eos train_fraction seed",
+    "DataSpec section": "mask_after_eos score_seen_rows train_fraction seed",
     "EndpointMonitor section": "window baseline false_alarms perplexity refusals",
     "Gateways section": "target_ongoing_requests cpus_per_replica label_selector",
     "Http section": "stream_interval_s allowed_image_hosts",

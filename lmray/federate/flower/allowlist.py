@@ -134,6 +134,7 @@ _DATA: Rule = {
         **_each(PLAIN, "fraction weight assistant_only_loss header_row image_files max_rows"),
     },
     **_each(PLAIN, "max_length over_long mask_history mask_after_eos packing bad_rows train_fraction seed"),
+    "score_seen_rows": PLAIN,
 }
 
 _METHOD = Implementations(

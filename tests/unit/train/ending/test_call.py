@@ -117,7 +117,7 @@ def test_the_rows_and_the_tasks_decide_the_call(workspace):
     mixed = workspace.describe("mixed", rows=[*ROWS[:-1], ROWS[-1] | {"rules": "Other"}])
     assert (mixed.system_message, mixed.row_parts) == (None, ("system",))
 
-    long = write_jsonl(workspace.root / "held-out.jsonl", [ROWS[0], ROWS[1] | {"text": "x" * 400}])
+    long = write_jsonl(workspace.root / "held-out.jsonl", [ROWS[0] | {"text": "new"}, ROWS[1] | {"text": "x" * 400}])
     validation = {"split": None, "by": None, "sources": [{"source": str(long), "mapping": MAPPING}]}
     call = workspace.describe("long", data__eval=validation, data__over_long="drop", evaluate__tasks=["exact_match"])
     assert call.max_row_tokens > 400
