@@ -151,6 +151,8 @@ class SweepDetails(Details):
     baseline: Json | None = None
     """The `trial` with the job's own values, and its `metrics`."""
     conclusion: str = ""
+    objections: Sequence[str] = ()
+    """Why the registered winner was refused for production when the sweep ended; see `lmray.evaluate.verdict`."""
     answer_shares: Mapping[str, float] = field(default_factory=dict)
     failures: Sequence[Json] = ()
     unknown: Sequence[Json] = ()

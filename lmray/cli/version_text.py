@@ -116,7 +116,10 @@ def _list_verdicts(registry: Artifacts, facts: VersionFacts) -> list[str]:
 
     version = facts.version
     lines += [_label("baseline", describe_outcome(outcome)) for outcome in version.origin.get("baselines", ())]
-    change = propose_promotion(registry, f"{version.name}@{version.id}", "production").scores
+    proposed = propose_promotion(registry, f"{version.name}@{version.id}", "production")
+    of_gates = [verdict.describe_refusal() for verdict in facts.verdicts]
+    lines += [_label("refused", f"for production: {one}") for one in proposed.objections if one not in of_gates]
+    change = proposed.scores
     text = "none" if change is None else str(change).removeprefix("score: ")
     if change is not None and change.is_comparable and change.interval is None:
         text += "; a difference may be chance, since these scores have no intervals"

@@ -15,6 +15,7 @@ from lmray.config import dump_for_run_key
 from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.evaluate.confidence import ScoreInterval, wilson_interval
+from lmray.evaluate.verdict import describe_comparisons
 from lmray.federate.call import describe_call_without_rows
 from lmray.federate.jobs import get_storage
 from lmray.federate.messages import EvalRequest, join_digests
@@ -92,6 +93,7 @@ def finalize_federation(
     origin: dict[str, Any] = {"score_digests": {name: digest for name, digest in digests.items() if digest is not None}}
     if quantization := _find_quantization(job, get_plans(rounds[-1].standing)):
         origin["quantization"] = quantization
+    origin |= describe_comparisons(FederationDetails(intervals=intervals), metrics)
     metrics["run.seconds"] = round(seconds, 3)
     details = FederationDetails(
         kind="adapter",

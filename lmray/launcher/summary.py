@@ -32,6 +32,7 @@ from lmray.evaluate.metric_table import (
 )
 from lmray.evaluate.production_report import describe_production, get_production_comparison, is_worse_than_production
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE
+from lmray.evaluate.verdict import Evidence, find_objections
 from lmray.result_details import (
     BatchDetails,
     Details,
@@ -625,7 +626,7 @@ def _advise_against_promotion(result: Result) -> str | None:
     if comparison is not None and is_worse_than_production(comparison) and not _is_compressed(result):
         return "keep the version in production, which scores better; the report has this model's errors"
 
-    is_useless = result.metrics[name] == 0 and get_metric(name).better == "max"
+    is_useless = bool(_list_objections(result))
     if not is_useless and _describe_decline(result) is None:
         return None
     if not _is_compressed(result):
@@ -633,6 +634,14 @@ def _advise_against_promotion(result: Result) -> str | None:
     if not is_useless and _may_be_chance(result, name):  # a smaller model is worth a loss that is not even certain
         return None
     return "read the report, then try a higher `method.remaining` or a finer `output.quantize`"
+
+
+def _list_objections(result: Result) -> Sequence[str]:
+    """Why production would refuse the result. A sweep's result has too few of its winner's scores to be judged here."""
+    details = parse_details(result.details)
+    if isinstance(details, SweepDetails) and details.objections:
+        return details.objections
+    return find_objections(Evidence(result.metrics, ModelDetails.from_json(result.details).origin))
 
 
 def _list_warnings(result: Result) -> list[str]:
@@ -669,6 +678,7 @@ def _list_outputs(result: Result, access: Access | None) -> list[Line]:
         if isinstance(details, PipelineDetails):  # a pipeline promotes by its own steps, behind its gates
             lines.append(Line("next", code=access.suggest_inspection(result.artifact)))
         elif advice := _advise_against_promotion(result):
+            lines += [Line("refused", f"for production: {objection}") for objection in _list_objections(result)]
             lines.append(Line("next", advice))
         else:
             lines.append(Line("next", code=access.suggest_promotion(result.artifact)))

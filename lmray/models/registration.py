@@ -9,6 +9,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -19,9 +20,12 @@ from lmray.models.saved import SavedBase, SavedModel
 from lmray.result_details import ModelDetails
 from lmray.scheduling.resources.hardware import is_out_of_memory
 from lmray.store.artifacts.artifact import Artifact, Artifacts, BucketFolder
+from lmray.store.artifacts.failed_checks import record_failed_check
 from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE, get_fingerprints_key
 from lmray.store.metrics.names import QUANTIZED_PREFIX, rename_scores
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.store.storage.files import folder_digests
+from lmray.store.storage.store import open_store
 
 PROBE_FILE = "probe.json"
 """In a run folder, the trained model's outputs on a few rows; see `lmray.models.probe`."""
@@ -106,7 +110,7 @@ def verify_model(
     progress: ProgressCallback = ignore_progress,
 ) -> Verification:
     """Opens `candidate` from its local folder and its lineage alone, and compares it with its probe, if it has one.
-    Raises ArtifactError if it does not open, or is another model. Changes no file."""
+    Raises ArtifactError if it does not open, or is another model. The store then notes that against its weights."""
     from safetensors import SafetensorError
 
     from lmray.models.probe import Probe
@@ -137,6 +141,9 @@ def verify_model(
         problem = ArtifactError(str(candidate.folder), f"does not run: {error!r:.200}")
 
     if problem is not None and not is_advisory:
+        if probe is not None and isinstance(problem, ArtifactError) and isinstance(candidate.folder, Path):
+            with suppress(OSError):  # an outage must not hide the problem
+                record_failed_check(open_store(storage), folder_digests(candidate.folder), problem.found)
         raise ArtifactError(problem.where, problem.found, allowed=problem.allowed, hint=_make_hint(candidate, storage))
     if problem is not None:
         logger.warning("the saved model is not verified: %s: %s", problem.where, problem.found)

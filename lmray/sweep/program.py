@@ -31,6 +31,7 @@ from lmray.job import EvaluateJob, SweepJob
 from lmray.job.inputs import pin_current_versions
 from lmray.job.stored import write_stored_job
 from lmray.result_details import SweepDetails
+from lmray.serve.promotion import PRODUCTION, propose_promotion
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.display import display_polled
 from lmray.store.metrics.names import ANSWER_SHARES
@@ -306,6 +307,9 @@ def _finalize(
             found = "`time_budget_s` was spent before a rate from the sample had started on all rows"
             warning = f"{found}; with a larger budget, the sweep continues."
             details = replace(details, warnings=[*details.warnings, warning])
+    if artifact is not None:
+        proposed = propose_promotion(Artifacts(open_store(job.storage)), artifact, PRODUCTION)
+        details = replace(details, objections=proposed.objections)
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details.to_json())
     if is_complete:  # this file marks the sweep as finished, so it comes last
         RunFolder(folder).write_result(result.to_json())

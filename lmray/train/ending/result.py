@@ -31,6 +31,7 @@ from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.evaluate.score_digests import hash_loss, hash_scores
 from lmray.evaluate.scored_rows import list_tokenized_indices
+from lmray.evaluate.verdict import describe_comparisons
 from lmray.job import TrainJob
 from lmray.job.best_metric import find_task
 from lmray.models.chat import RECORDED_FIELDS
@@ -298,6 +299,9 @@ def _save_result(
         details = replace(details, groups=grouped.groups, group_problems=grouped.group_problems, intervals=intervals)
     tuned_intervals = select_bounds(details.intervals.get("tuned", {}))
     metrics["model.bytes"] = _count_model_bytes(folder / result_folder)
+    tuned_scores = evaluations["tuned"].task_scores if "tuned" in evaluations else ()
+    origin |= describe_comparisons(details, metrics, tuned_scores)
+    details = replace(details, origin=origin)
 
     ref = None
     if _registers(job):
@@ -464,6 +468,8 @@ def _make_kept_candidate(job: TrainJob, folder: Path, details: TrainingDetails) 
     """What the run in `folder` has saved before any `output.quantize`."""
     path = str(folder / job.artifact_kind)
     kept = replace(details, kind=job.artifact_kind, adapter=path, model=path, quantize=None)
+    if not details.is_pruned:
+        kept = replace(kept, origin={name: value for name, value in kept.origin.items() if name != "is_compressed"})
     return Candidate.from_details(kept.to_json())
 
 

@@ -119,6 +119,14 @@ def test_a_smaller_model_is_suggested_unless_it_is_surely_worse(compressed):
     assert "`output.quantize`" in describe(-0.05) and "promote" not in describe(-0.05)
 
 
+def test_no_promotion_is_suggested_that_production_would_refuse():
+    constant = {"origin": {"most_frequent_label": {"eval.accuracy": 0.5}}}
+    swept = {"trials": 2, "best": "001", "objections": ["it does not beat the most frequent label"]}
+    for details in (constant, swept):
+        text = describe_run(replace(TRAINED, metrics={"eval.accuracy": 0.5}, details=details))
+        assert "most frequent label" in text and "promote" not in text
+
+
 def test_only_the_main_score_in_its_own_direction_decides_on_the_promotion():
     def is_suggested(metrics) -> bool:
         return "promote" in describe_run(replace(TRAINED, metrics=metrics, details={}))

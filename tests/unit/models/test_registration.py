@@ -20,6 +20,7 @@ from lmray.models.loading.source import open_saved_model
 from lmray.models.probe import Probe
 from lmray.models.registration import Candidate, verify_model
 from lmray.models.saved import SavedModel
+from lmray.serve.promotion import promote_version
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.families import tiny_family_folder, write_image_rows
@@ -69,6 +70,8 @@ def test_a_mismatch_registers_nothing_and_loses_nothing(make, tmp_path, monkeypa
     assert registry.names() == []
     command = shlex.split(str(caught.value.hint).split("`")[1])
     assert CliRunner().invoke(app, command[2:]).exit_code == 0
+    with pytest.raises(ArtifactError, match=r"failed its check.*outputs differ"):
+        promote_version(registry, "unverified", "production")
 
     speeds = curve(job, "train.tokens_per_s")
     result = run_here(job, tmp_path / "scratch")
