@@ -1,14 +1,15 @@
 """Confidence intervals of scores, and of differences between targets, by a paired bootstrap over examples.
 
-Efron & Tibshirani 1993, An Introduction to the Bootstrap, section 13.3 (percentile intervals); paired as in Koehn 2004,
-Statistical Significance Tests for Machine Translation Evaluation. Each resample uses the same examples for all targets,
-and each task recomputes its metrics from them.
+Efron & Tibshirani 1993, An Introduction to the Bootstrap, chapters 13 and 14; paired as in Koehn 2004, Statistical
+Significance Tests for Machine Translation Evaluation. Percentiles are moved outward for few rows (Hesterberg 2015,
+arXiv:1411.5279) and toward the longer tail. Differs from BCa in: no correction moves a percentile inward.
 
 A bootstrap knows only the rows that it has seen: 20 right answers of 20 would get an interval of no width. So a rate
 gets Wilson's interval, and the intervals of other scores have room for a kind of row that the sample has missed. For
-rows that all agree, this gives the score intervals of Wilson 1927 and, for a difference, of Tango 1998.
+rows that all agree, this gives the score intervals of Wilson 1927 and, for a difference, of Tango 1998. Macro F1 has
+that room in each label.
 
-Shapes: R resamples, N examples.
+Shapes: R resamples, N examples, B blocks of examples, L labels.
 """
 
 from __future__ import annotations
@@ -16,15 +17,22 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
-from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.base import ScoredExample, Task, add_up_once
+from lmray.components.tasks.decision import Decision, assign_bins
+from lmray.components.tasks.macro_f1 import MacroF1, count_by_label
 from lmray.store.metrics.names import get_metric
 
 NUM_RESAMPLES = 1000
+NUM_BLOCKS = 1000
+"""More rows than this are dealt at random into as many blocks, and whole blocks are drawn. Totals then have the same
+variance and skew, and time and memory hardly grow with the rows."""
 CONFIDENCE_LEVEL = 0.95
+Z = 1.959963984540054
 TaskScores = Sequence[tuple[Task, Sequence[ScoredExample]]]
 """A target's tasks with their per-example scores; see `lmray.evaluate.evaluator.TargetResult`."""
 TAILS = ((1 - CONFIDENCE_LEVEL) / 2, (1 + CONFIDENCE_LEVEL) / 2)
@@ -51,19 +59,42 @@ class ScoreInterval:
     num_examples: int
 
 
+@dataclass(frozen=True)
+class Room:
+    """How far a score may lie below and above its value, for a reason that its resamples cannot show."""
+
+    below: float = 0.0
+    above: float = 0.0
+
+    def __sub__(self, other: Room) -> Room:
+        """The room of the difference of two scores."""
+        return Room(self.below + other.above, self.above + other.below)
+
+
+NO_ROOM = Room()
+
+
+@dataclass(frozen=True)
+class Bootstrap:
+    """A metric, and its value on each resample. That is NaN if none of the resample's examples has the score."""
+
+    value: float
+    draws_R: np.ndarray
+    num_examples: int
+    room: Room = NO_ROOM
+
+
 def reference_label(labels: Sequence[str]) -> str:
     """The target that others are compared with: `base` if present, otherwise the first."""
     return "base" if "base" in labels else labels[0]
 
 
-def compute_deltas(
-    targets: Mapping[str, TaskScores], *, num_resamples: int = NUM_RESAMPLES, seed: int = 0
-) -> dict[str, dict[str, MetricDelta]]:
+def compute_deltas(targets: Mapping[str, TaskScores]) -> dict[str, dict[str, MetricDelta]]:
     """`{label: {eval.NAME: MetricDelta}}` for every target but the reference. All targets must have the same tasks and
-    examples. Deterministic for a given seed."""
+    examples."""
     if len(targets) < 2:
         return {}
-    deltas, _ = _bootstrap(targets, num_resamples, seed)
+    deltas, _ = _compare_targets(targets)
     return deltas
 
 
@@ -76,7 +107,7 @@ def summarize_uncertainty(targets: Mapping[str, TaskScores]) -> dict[str, dict[s
     """The entries `deltas` and `intervals` of a result's `details`, by label and metric, from one bootstrap."""
     if not targets:
         return {"deltas": {}, "intervals": {}}
-    deltas, intervals = _bootstrap(targets, NUM_RESAMPLES, seed=0)
+    deltas, intervals = _compare_targets(targets)
     return {"deltas": _to_json(deltas), "intervals": _to_json(intervals)}
 
 
@@ -84,8 +115,8 @@ def _to_json(by_label: Mapping[str, Mapping[str, MetricDelta | ScoreInterval]]) 
     return {label: {name: asdict(row[name]) for name in row} for label, row in by_label.items()}
 
 
-def _bootstrap(
-    targets: Mapping[str, TaskScores], num_resamples: int, seed: int
+def _compare_targets(
+    targets: Mapping[str, TaskScores],
 ) -> tuple[dict[str, dict[str, MetricDelta]], dict[str, dict[str, ScoreInterval]]]:
     """The differences from the reference, and each target's own intervals; both by label and metric."""
     reference = reference_label([*targets])
@@ -94,30 +125,110 @@ def _bootstrap(
     for index, (task, scored) in enumerate(targets[reference]):
         if not scored:
             continue
-        scores = {label: target[index][1] for label, target in targets.items()}
-        resampled = _resample(task, scores, np.random.default_rng(seed), num_resamples)
-        observed = {label: task.aggregate(values) for label, values in scores.items()}
+        (_,) = {len(target[index][1]) for target in targets.values()}  # only equally many rows are paired
+        by_label = {label: resample_task(task, target[index][1]) for label, target in targets.items()}
 
-        for label, values in observed.items():
-            for name, value in values.items():
-                if name.endswith("_stderr"):  # it is shown beside its metric
-                    continue
-                metric = f"eval.{name}"
-                own = resampled[label][name]
-                num_scored = _count_scored(task, scores[label], name)
-                interval = estimate_interval(metric, value, np.array([*own.values()]), num_scored)
-                if interval is not None:
+        for label, metrics in by_label.items():
+            for metric, own in metrics.items():
+                if interval := estimate_interval(metric, own.value, own.draws_R, own.num_examples, own.room):
                     intervals[label][metric] = interval
-
-                if label != reference and name in observed[reference]:
-                    other = resampled[reference][name]
-                    differences_R = np.array([own[draw] - other[draw] for draw in own.keys() & other.keys()])
-                    delta = float(value - observed[reference][name])
-                    low, high = np.quantile(differences_R, TAILS)
-                    fewest = min(num_scored, _count_scored(task, scored, name))
-                    low, high = widen_difference(metric, delta, (float(low), float(high)), differences_R, fewest)
-                    deltas[label][metric] = MetricDelta(delta, low, high, fewest)
+                if label != reference and (other := by_label[reference].get(metric)):
+                    fewest = min(own.num_examples, other.num_examples)
+                    deltas[label][metric] = estimate_difference(
+                        metric, own.value - other.value, own.draws_R - other.draws_R, fewest, own.room - other.room
+                    )
     return {label: dict(sorted(row.items())) for label, row in deltas.items()}, intervals
+
+
+def resample_totals(
+    values_N: Sequence[float] | np.ndarray, bins_N: np.ndarray | None = None, num_bins: int = 1
+) -> np.ndarray:
+    """The bootstrap, as an `AddUp`: the total of `values_N` on each resample, or with `bins_N` that of each bin.
+
+    The resamples depend only on the number of examples, so the results of all calls are paired.
+    """
+    weights_RB, blocks_N = _draw_weights(len(values_N), NUM_RESAMPLES)
+    if bins_N is None:
+        return weights_RB @ np.bincount(blocks_N, values_N)
+    totals = np.bincount(blocks_N * num_bins + bins_N, values_N, weights_RB.shape[1] * num_bins)
+    return weights_RB @ totals.reshape(-1, num_bins)
+
+
+@lru_cache(maxsize=1)
+def _draw_weights(num_examples: int, num_resamples: int) -> tuple[np.ndarray, np.ndarray]:
+    """How often each resample draws each block, and the block of each example."""
+    generator = np.random.default_rng(0)
+
+    def draw(count: int) -> np.ndarray:
+        indices = generator.integers(0, count, (num_resamples, count))
+        return np.array([np.bincount(row, minlength=count) for row in indices], dtype=float)
+
+    if num_examples <= NUM_BLOCKS:
+        return draw(num_examples), np.arange(num_examples)
+
+    # The rows that equal blocks leave over are drawn singly, so that every resample has as many rows as the sample.
+    num_left = num_examples % NUM_BLOCKS
+    blocks_N = np.append(np.arange(num_examples - num_left) % NUM_BLOCKS, NUM_BLOCKS + np.arange(num_left))
+    return np.hstack([draw(NUM_BLOCKS), draw(num_left)]), generator.permutation(blocks_N)
+
+
+@np.errstate(all="ignore")
+def resample_ratio(values_N2: np.ndarray) -> np.ndarray:
+    """(R,) the resamples of a ratio of totals, such as a loss, from each example's sum and count."""
+    return resample_totals(values_N2[:, 0]) / resample_totals(values_N2[:, 1])
+
+
+@np.errstate(all="ignore")
+def resample_task(task: Task, scored: Sequence[ScoredExample]) -> dict[str, Bootstrap]:
+    """The bootstrap of each metric of `task`, by its name with `eval.`."""
+    values = task.aggregate(scored)
+    if type(task).aggregate is Task.aggregate:
+        draws = task.aggregate_totals(scored, resample_totals)
+    else:  # a plug-in's own formula needs the examples of each resample
+        weights_RB, blocks_N = _draw_weights(len(scored), NUM_RESAMPLES)
+        examples_N = np.fromiter(scored, dtype=object)
+        rows = [task.aggregate(examples_N.repeat(row[blocks_N].astype(int)).tolist()) for row in weights_RB]
+        draws = {name: np.array([row.get(name, math.nan) for row in rows], dtype=float) for name in values}
+
+    found = {}
+    for name, value in values.items():
+        if not name.endswith("_stderr"):  # that is shown beside its metric
+            room = _estimate_room(name, scored) if isinstance(task, MacroF1 | Decision) else NO_ROOM
+            found[f"eval.{name}"] = Bootstrap(float(value), draws[name], _count_scored(task, scored, name), room)
+    return found
+
+
+def _estimate_room(name: str, scored: Sequence[ScoredExample]) -> Room:
+    """The room of a classifier's metric `name`."""
+    if name == "macro_f1":
+        return _estimate_label_room(scored)
+    if name == "log_loss":  # a few mistakes make up most of it
+        return Room(above=bound_missed_share(len(scored)))
+    if name != "calibration_error":
+        return NO_ROOM
+
+    # A calibrated model has a gap in each bin by chance. The room is the upper percentile of their absolute sum.
+    confidences_N = np.array([item.statistics[2] for item in scored])
+    errors = np.sqrt(np.bincount(assign_bins(confidences_N), confidences_N * abs(1 - confidences_N))) / len(scored)
+    return Room(below=math.sqrt(2 / math.pi) * math.fsum(errors) + Z * math.sqrt(1 - 2 / math.pi) * math.hypot(*errors))
+
+
+def _estimate_label_room(scored: Sequence[ScoredExample]) -> Room:
+    """The room of macro F1. In each label, the rows that the sample has missed may be all wrong, or all right. The
+    labels' errors are independent, so they add up in squares."""
+    hits_L, mistakes_L = count_by_label(scored, add_up_once)
+    is_seen_L = hits_L + mistakes_L > 0
+    hits_L = hits_L[is_seen_L]
+    mistakes_L = mistakes_L[is_seen_L]
+
+    f1_L = 2 * hits_L / (2 * hits_L + mistakes_L)
+    lowest_L = 2 * hits_L / (2 * hits_L + mistakes_L + Z**2)
+    highest_L = 1 - mistakes_L / (2 * (hits_L + Z**2) + mistakes_L)
+
+    # A label that is predicted, but of which the sample has no row, counts as 0 whatever its true score is. A
+    # false positive weighs too much on a label with a single row too, which costs about as much again.
+    lost = 2 * float(f1_L.sum() / len({item.statistics[0] for item in scored}) - f1_L.mean())
+    return Room(math.hypot(*(f1_L - lowest_L)) / len(f1_L), math.hypot(*(highest_L - f1_L)) / len(f1_L) + lost)
 
 
 def _count_scored(task: Task, scored: Sequence[ScoredExample], name: str) -> int:
@@ -129,24 +240,32 @@ def _count_scored(task: Task, scored: Sequence[ScoredExample], name: str) -> int
     return len(scored)
 
 
-def estimate_interval(metric: str, value: float, draws_R: np.ndarray, num_examples: int) -> ScoreInterval | None:
+def estimate_interval(
+    metric: str, value: float, draws_R: np.ndarray, num_examples: int, room: Room = NO_ROOM
+) -> ScoreInterval | None:
     """The interval of `metric`, whose `value` on `num_examples` rows has the bootstrap resamples `draws_R`. None if the
     rows say nothing about its spread, as for a single loss."""
     draws_R = draws_R[np.isfinite(draws_R)]
     if not len(draws_R) or not math.isfinite(value):
         return None
 
-    low, high = (float(bound) for bound in np.quantile(draws_R, TAILS))
-    if _is_score(metric) and draws_R.min() >= 0 and draws_R.max() <= 1 and 0 <= value <= 1:
+    low, high = _find_percentiles(metric, value, draws_R, num_examples)
+    missed = bound_missed_share(num_examples)
+    if _is_score(metric) and draws_R.min() >= 0 and draws_R.max() <= 1 + 1e-9 and 0 <= value <= 1:
         if metric in JUDGED_RATES or _counts_rows(draws_R, num_examples):
             low, high = wilson_interval(value, num_examples)
         else:  # the missed rows may all score 0, or all 1
-            missed = _bound_missed_share(num_examples)
             low = min(low, value * (1 - missed))
             high = max(high, value * (1 - missed) + missed)
+        low = max(min(low, value - room.below), 0.0)
+        high = min(max(high, value + room.above), 1.0)
 
     if math.isclose(low, high):
         return None
+    if metric in ("eval.loss", "eval.log_loss"):  # the missed rows may be mistakes, which cost about a nat
+        high = max(high, value * (1 - missed) + missed)
+    elif metric == "eval.perplexity":
+        high = max(high, value ** (1 - missed) * math.exp(missed))
     return ScoreInterval(min(low, value), max(high, value), num_examples)
 
 
@@ -156,36 +275,69 @@ def estimate_interval_from_sums(metric: str, value: float, values_N2: np.ndarray
     total, weight = values_N2.sum(0)
     if not math.isclose(total / max(weight, 1), value, rel_tol=1e-3, abs_tol=1e-6):
         return None
-
-    count = len(values_N2)
-    generator = np.random.default_rng(0)
-    sums_R2 = np.stack([values_N2[generator.integers(0, count, count)].sum(0) for _ in range(NUM_RESAMPLES)])
-    return estimate_interval(metric, value, sums_R2[:, 0] / sums_R2[:, 1].clip(1), count)
+    return estimate_interval(metric, value, resample_ratio(values_N2), len(values_N2))
 
 
-def widen_difference(
-    metric: str, delta: float, interval: tuple[float, float], differences_R: np.ndarray, num_examples: int
-) -> tuple[float, float]:
-    """Gives the bootstrap `interval` of the difference `delta` in a score room for the rows that the sample has missed.
-    A loss differs from row to row, so its interval stays as it is.
+def estimate_difference(
+    metric: str, delta: float, differences_R: np.ndarray, num_examples: int, room: Room = NO_ROOM
+) -> MetricDelta:
+    """The interval of the difference `delta` in `metric`, whose paired resamples are `differences_R`."""
+    differences_R = differences_R[np.isfinite(differences_R)]
+    if not len(differences_R) or not math.isfinite(delta):
+        return MetricDelta(delta, math.nan, math.nan, num_examples)
 
-    Args:
-        differences_R: The difference on each resample.
-    """
-    if not _is_score(metric):
-        return interval
+    low, high = _find_percentiles(metric, delta, differences_R, num_examples)
+    low = min(low, delta - room.below)
+    high = max(high, delta + room.above)
+    if not _is_score(metric):  # a loss differs from row to row, and needs no room for missed rows
+        return MetricDelta(delta, low, high, num_examples)
 
     # A missed row may go the other way: by a whole point if answers are right or wrong, or if no row has shown a
     # difference. Otherwise it goes as far as the average row, so a steady gain in a graded score stays significant.
-    differences_R = differences_R[np.isfinite(differences_R)]
     swing = abs(delta)
     is_steady_gain = delta != 0 and np.allclose(differences_R, delta)
     if _counts_rows(differences_R, num_examples) and not is_steady_gain:
         swing = max(swing, 1.0)
 
-    missed = _bound_missed_share(num_examples)
+    missed = bound_missed_share(num_examples)
     seen = delta * (1 - missed)
-    return min(interval[0], seen - missed * swing), max(interval[1], seen + missed * swing)
+    low = min(low, seen - missed * swing)
+    high = max(high, seen + missed * swing)
+    limit = 1.0 if get_metric(metric).unit == "fraction" and abs(delta) <= 1 else math.inf
+    return MetricDelta(delta, max(low, -limit), min(high, limit), num_examples)
+
+
+def _find_percentiles(metric: str, value: float, draws_R: np.ndarray, num_examples: int) -> tuple[float, float]:
+    """The interval that the resamples alone give."""
+    from scipy.special import ndtr
+
+    deviations_R = draws_R - draws_R.mean()
+    deviations_R /= np.abs(deviations_R).max() or 1.0  # the cube of a perplexity may overflow
+    skew = np.mean(deviations_R**3) / (np.mean(deviations_R**2) ** 1.5 or 1.0)
+    below, above = count_standard_errors(max(num_examples, 2), float(skew))
+    low, median, high = np.quantile(draws_R, [ndtr(-below), 0.5, ndtr(above)]).tolist()
+    if not _is_score(metric):
+        return low, high
+
+    # A score that is no mean has a bias: on few rows, macro F1 is too low and the calibration error is too high. The
+    # resamples have that bias once more, so they are moved onto the value, and the interval reaches as far again.
+    bias = median - value
+    return low - bias - max(bias, 0.0), high - bias - min(bias, 0.0)
+
+
+def count_standard_errors(num_examples: int, skew: float) -> tuple[float, float]:
+    """How many standard errors the interval of a mean reaches below and above it.
+
+    Args:
+        num_examples: Two or more. The standard error is taken as a bootstrap gives it, without Bessel's correction.
+        skew: The skewness of the mean, not of a row. A sample that is short of the long tail also understates the
+            error, so that side gets Johnson's term (1978, Modified t Tests and Confidence Intervals).
+    """
+    from scipy.special import stdtrit
+
+    reach = float(stdtrit(num_examples - 1, TAILS[1])) * math.sqrt(num_examples / (num_examples - 1))
+    extra = skew * (2 * Z**2 + 1) / 6
+    return reach + max(-extra, 0.0), reach + max(extra, 0.0)
 
 
 def _is_score(metric: str) -> bool:
@@ -202,7 +354,7 @@ def _counts_rows(draws_R: np.ndarray, num_examples: int) -> bool:
     return np.allclose(totals_R, totals_R.round(), rtol=0, atol=1e-6)
 
 
-def _bound_missed_share(num_examples: int) -> float:
+def bound_missed_share(num_examples: int) -> float:
     """The largest share that a kind of row may have if a sample of `num_examples` has no such row: 16 % for 20."""
     return wilson_interval(0.0, num_examples)[1]
 
@@ -210,21 +362,6 @@ def _bound_missed_share(num_examples: int) -> float:
 def wilson_interval(rate: float, count: int) -> tuple[float, float]:
     """95 % Wilson score interval of a proportion `rate` over `count` trials. For a mean of scores between 0 and 1,
     which have less variance, it is conservative."""
-    z = 1.959963984540054
-    middle = (rate + z * z / (2 * count)) / (1 + z * z / count)
-    half = z / (1 + z * z / count) * math.sqrt(rate * (1 - rate) / count + z * z / (4 * count * count))
+    middle = (rate + Z * Z / (2 * count)) / (1 + Z * Z / count)
+    half = Z / (1 + Z * Z / count) * math.sqrt(rate * (1 - rate) / count + Z * Z / (4 * count * count))
     return max(middle - half, 0.0), min(middle + half, 1.0)
-
-
-def _resample(
-    task: Task, scores: Mapping[str, Sequence[ScoredExample]], generator: np.random.Generator, num_resamples: int
-) -> dict[str, dict[str, dict[int, float]]]:
-    """Each target's metrics by resample. A resample lacks a metric if none of its examples has that score."""
-    values: dict[str, dict[str, dict[int, float]]] = {label: {} for label in scores}
-    (count,) = {len(scored) for scored in scores.values()}
-    for draw in range(num_resamples):
-        indices = generator.integers(0, count, count).tolist()
-        for label, scored in scores.items():
-            for name, value in task.aggregate([scored[index] for index in indices]).items():
-                values[label].setdefault(name, {})[draw] = value
-    return values

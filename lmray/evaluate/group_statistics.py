@@ -3,7 +3,10 @@ seconds, and a thousand resamples cannot give the far tail that a correction for
 
 - Scores that are right or wrong get Wilson's interval, and their difference that of Bonett & Price 2012, Adjusted Wald
   Confidence Interval for a Difference of Binomial Proportions Based on Paired Data. The test is McNemar's exact test.
-- Other scores get Student's t interval, for a loss that of a ratio of totals. The test is the paired t-test.
+- Other scores get Student's t interval, for a loss that of a ratio of totals, which reaches further into a long tail.
+  The test is that of Gaffke 2005, Three Test Statistics for a Nonparametric One-Sided Hypothesis on the Mean of a
+  Nonnegative Variable, of which McNemar's is a special case. Differs from the paper in: no bound on a row's gain is
+  known, so the changes in all groups give one.
 - The correction is Bonferroni's, over the groups that are large enough to reach the corrected level, as in Tarone 1990,
   A Modified Bonferroni Method for Discrete Data.
 
@@ -15,11 +18,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from statistics import NormalDist
+from typing import cast
 
 import numpy as np
 
-from lmray.evaluate.confidence import TAILS, wilson_interval
+from lmray.evaluate.confidence import TAILS, Z, bound_missed_share, count_standard_errors, wilson_interval
 from lmray.evaluate.group_scores import Grouping, RowScores
 
 FALSE_ALARM_RATE = TAILS[0]
@@ -94,8 +97,9 @@ def estimate_score(sample: Sample) -> Estimate:
         return Estimate(sample.value, *wilson_interval(sample.value, len(sample)))
 
     estimate = _estimate_by_t(sample.value, sample.compute_residuals())
-    if sample.is_nonnegative and estimate.low is not None:
-        return replace(estimate, low=max(estimate.low, 0.0))
+    if sample.is_nonnegative and estimate.low is not None and estimate.high is not None:
+        missed = bound_missed_share(len(sample))  # as for the loss of all rows
+        return Estimate(sample.value, max(estimate.low, 0.0), max(estimate.high, sample.value * (1 - missed) + missed))
     return estimate
 
 
@@ -108,43 +112,44 @@ def estimate_change(new: Sample, old: Sample) -> Estimate:
     count = len(new) + 2
     gained = (int(np.sum(new.sums_N > old.sums_N)) + 1) / count
     lost = (int(np.sum(new.sums_N < old.sums_N)) + 1) / count
-    half = NormalDist().inv_cdf(TAILS[1]) * math.sqrt((gained + lost - (gained - lost) ** 2) / count)
+    half = Z * math.sqrt((gained + lost - (gained - lost) ** 2) / count)
     return Estimate(change, max(gained - lost - half, -1.0), min(gained - lost + half, 1.0))
 
 
 def _estimate_by_t(value: float, residuals_N: np.ndarray) -> Estimate:
-    from scipy.special import stdtrit
-
     count = len(residuals_N)
     if count < 2 or np.allclose(residuals_N, 0, atol=1e-12):
         return Estimate(value)
-    error = math.sqrt(count / (count - 1) * np.square(residuals_N).sum())
-    half = float(stdtrit(count - 1, TAILS[1])) * error
-    return Estimate(value, value - half, value + half)
+    error = float(np.linalg.norm(residuals_N))
+    below, above = count_standard_errors(count, skew=float(np.sum((residuals_N / error) ** 3)))
+    return Estimate(value, value - below * error, value + above * error)
 
 
-def compute_p_value(new: Sample, old: Sample, *, better: str) -> float:
-    """How likely `new` would look this much worse than `old` on their rows, or more, if both were equally good.
-    `better` is `max` or `min`."""
-    from scipy.special import bdtr, stdtr
+def compute_p_value(gains_N: np.ndarray, missed_gain: float = 0.0) -> float:
+    """How likely rows would lose as much as those of `gains_N`, or more, if the mean gain were zero.
 
-    new_N = new.sums_N / new.counts_N.sum()
-    old_N = old.sums_N / old.counts_N.sum()
-    gains_N = new_N - old_N if better == "max" else old_N - new_N
-    gains_N[np.isclose(new_N, old_N, rtol=NOISE, atol=0)] = 0.0
-    num_changed = int(np.count_nonzero(gains_N))
+    A t-test takes many small losses for proof, although a few large gains that the sample lacks may outweigh them. So
+    one more row joins the sample, which gains `missed_gain`, or as much as any row has changed. The result is the
+    chance that the rows' total is a gain, if each has an exponentially distributed weight.
+    """
+    from scipy.optimize import brentq
+    from scipy.special import bdtr, ndtr
+
     if gains_N.sum() >= 0:
         return 1.0
-    if new.is_binary and old.is_binary:
-        return float(bdtr(int(np.sum(gains_N > 0)), num_changed, 0.5))
+    changes = gains_N[gains_N != 0] / max(missed_gain, np.abs(gains_N).max())
+    if np.all(np.abs(changes) == 1):
+        return float(bdtr(int(np.sum(changes > 0)), len(changes), 0.5))
 
-    # A few rows that lose the same amount have no spread, which the t-test takes for certainty. No outcome can be
-    # rarer than that every changed row loses by chance.
-    all_lose = 0.5**num_changed
-    if np.ptp(gains_N) == 0:
-        return all_lose
-    statistic = gains_N.mean() / gains_N.std(ddof=1) * math.sqrt(len(gains_N))
-    return max(float(stdtr(len(gains_N) - 1, statistic)), all_lose)
+    changes = np.append(changes, 1.0)
+    if changes.sum() >= -0.1 * np.linalg.norm(changes):  # the approximation divides by the distance from the middle
+        return 1.0
+
+    # Barndorff-Nielsen's saddlepoint approximation, which is within a few percent of the chance also in the far tail.
+    tilt = cast(float, brentq(lambda tilt: np.sum(changes / (1 - tilt * changes)), 0.0, 1 - 1e-12))
+    distance = math.sqrt(2 * np.log1p(-tilt * changes).sum())
+    scaled_tilt = tilt * np.linalg.norm(changes / (1 - tilt * changes))
+    return float(ndtr(-distance - math.log(scaled_tilt / distance) / distance))
 
 
 @dataclass(frozen=True)
@@ -188,20 +193,45 @@ def find_worse_groups(new: Sample, old: Sample, groupings: Sequence[Grouping], *
         num_tests += 1
     min_rows = _count_min_rows(num_tests)
 
+    gains_N = new.sums_N - old.sums_N * new.counts_N / old.counts_N
+    gains_N[np.abs(gains_N) <= NOISE * np.abs(new.sums_N)] = 0.0
+    if better == "min":
+        gains_N = -gains_N
+    tested = [(by, name, indices) for by, name, indices in groups if len(indices) >= min_rows]
+    too_small = [by for by, _, indices in groups if len(indices) < min_rows]
+    missed_gains = [0.0] * len(tested)
+    if tested and not (new.is_binary and old.is_binary):
+        missed_gains = _estimate_missed_gains(gains_N, new.counts_N, [indices for _, _, indices in tested])
+
     worse = []
-    too_small = []
-    for by, name, indices in groups:
-        if len(indices) < min_rows:
-            too_small.append(by)
-            continue
-        of_new = new.take(indices)
-        of_old = old.take(indices)
-        p_value = compute_p_value(of_new, of_old, better=better)
+    for (by, name, indices), missed_gain in zip(tested, missed_gains, strict=True):
+        p_value = compute_p_value(gains_N[indices], missed_gain)
         if p_value <= FALSE_ALARM_RATE / num_tests:
-            worse.append(GroupChange(by, name, len(indices), of_old.value, of_new.value, p_value))
+            worse.append(GroupChange(by, name, len(indices), old.take(indices).value, new.take(indices).value, p_value))
 
     worse.sort(key=lambda change: change.p_value)
-    return GroupTest(len(groups) - len(too_small), worse, min_rows, too_small)
+    return GroupTest(len(tested), worse, min_rows, too_small)
+
+
+def _estimate_missed_gains(gains_N: np.ndarray, counts_N: np.ndarray, groups: Sequence[np.ndarray]) -> list[float]:
+    """For each of `groups`, which are indices of rows, what a row may gain that the group happens to lack.
+
+    All groups together show the rare gains that a single group may miss. A group of n rows gets the mean of the top
+    n-th of all gains, each measured from the mean of its own group. The fewer rows that is, the less they tell of the
+    tail, so a single row counts twice.
+    """
+    lengths = [counts_N[group].mean() for group in groups]
+    leads = [gains_N[group] - counts_N[group] * gains_N[group].sum() / counts_N[group].sum() for group in groups]
+    by_row = np.sort(np.concatenate(leads))
+    by_token = np.sort(np.concatenate([lead / length for lead, length in zip(leads, lengths, strict=True)]))
+
+    # Long rows vary more in total, and short rows more by token. The smaller figure lets neither hide the other's harm.
+    missed = []
+    for group, length in zip(groups, lengths, strict=True):
+        num_top = len(by_row) // len(group)
+        top = min(by_row[-num_top:].mean(), length * by_token[-num_top:].mean())
+        missed.append(float(top) * (1 + 1 / num_top))
+    return missed
 
 
 def _count_min_rows(num_tests: int) -> int:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.stats import t as student_t
 
-from lmray.evaluate.confidence import CONFIDENCE_LEVEL
+from lmray.evaluate.confidence import CONFIDENCE_LEVEL, Z
 from lmray.store.metrics.names import get_metric
 
 DEFAULT_MARGIN = 0.02
@@ -78,6 +78,8 @@ class PairedScores:
     seed_variance: float = 0.0
     """The variance between seeds, pooled over `num_repeats` degrees of freedom."""
     num_repeats: int = 0
+    room: float = 0.0
+    """How far two trials that agree on every example may differ, because some labels have few examples."""
 
 
 @dataclass(frozen=True)
@@ -115,7 +117,8 @@ def judge_trials(scores: PairedScores, margin: Margin, *, rivals: Sequence[int],
 
     # A bound has three parts: the rows seen, the rows missed, and the seeds. More rows shrink the first two parts.
     rows_KV = paired_KV * student_t.isf(error_rate, count - 1) ** 2
-    unseen = -math.log(error_rate) * margin.estimate_row_cost(best, math.sqrt(variances_K[leader]))
+    row_cost = margin.estimate_row_cost(best, math.sqrt(variances_K[leader]))
+    unseen = -math.log(error_rate) * max(row_cost, scores.room * count / Z**2)  # the room is that of Z² missed rows
     seeds_KV = scores.seed_variance * (1 / scores.num_seeds_K[:, None] + 1 / scores.num_seeds_K[rivals])
     seeds_KV *= student_t.isf(error_rate, max(1, scores.num_repeats)) ** 2
 

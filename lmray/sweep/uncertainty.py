@@ -20,10 +20,13 @@ from scipy.stats import t as student_t
 
 from lmray.evaluate.confidence import (
     CONFIDENCE_LEVEL,
-    NUM_RESAMPLES,
+    NO_ROOM,
+    Room,
     ScoreInterval,
+    estimate_difference,
     estimate_interval,
-    widen_difference,
+    resample_ratio,
+    resample_task,
 )
 from lmray.evaluate.scores import SCORES_FILE, read_scores
 from lmray.job import SweepJob
@@ -37,8 +40,6 @@ from lmray.sweep.record import Trial, name_repeat, read_repeats
 from lmray.train.validation.digests import read_validation_digests
 from lmray.train.validation.example_values import read_example_values
 
-RESAMPLE_BATCH = 100
-
 
 @dataclass(frozen=True)
 class Resampled:
@@ -49,6 +50,7 @@ class Resampled:
     seeds: tuple[float, ...]
     digest: str | None = None
     """The digest of the trial's examples, in their order. None if the trial has not recorded it."""
+    room: Room = NO_ROOM
 
 
 @dataclass(frozen=True)
@@ -64,11 +66,7 @@ def get_margin(job: SweepJob) -> Margin:
 
 def resample_losses(losses_N2: np.ndarray) -> Resampled:
     """Bootstrap resamples of the loss. `losses_N2` has each example's summed loss and its number of tokens."""
-    count = len(losses_N2)
-    generator = np.random.default_rng(0)
-    batches = (generator.integers(0, count, (RESAMPLE_BATCH, count)) for _ in range(NUM_RESAMPLES // RESAMPLE_BATCH))
-    sums = np.concatenate([losses_N2[indices].sum(1) for indices in batches])
-    return Resampled(sums[:, 0] / sums[:, 1].clip(1), count, (float(np.divide(*losses_N2.sum(0))),))
+    return Resampled(resample_ratio(losses_N2), len(losses_N2), (float(np.divide(*losses_N2.sum(0))),))
 
 
 def can_pair(trial: Resampled, other: Resampled) -> bool:
@@ -104,7 +102,8 @@ def compute_interval(
     delta = fmean(trial.seeds) - fmean(other.seeds)
     freedom = total**2 / sum(part**2 / degrees for part, degrees in parts) if total else 1.0  # Welch-Satterthwaite
     half = math.sqrt(total) * float(student_t.isf((1 - CONFIDENCE_LEVEL) / 2 / max(1, num_trials - 1), freedom))
-    return widen_difference(metric, delta, (delta - half, delta + half), trial.draws - other.draws, count)
+    single = estimate_difference(metric, delta, trial.draws - other.draws, count, trial.room - other.room)
+    return min(delta - half, single.low), max(delta + half, single.high)
 
 
 def _pool_variance(repeated: Sequence[Sequence[float]]) -> tuple[float, int]:
@@ -151,7 +150,9 @@ def compare_trials(
 def _add_own_interval(trial: Trial, resampled: Resampled | None, metric: str) -> Trial:
     if resampled is None:
         return trial
-    interval = estimate_interval(metric, fmean(resampled.seeds), resampled.draws, resampled.num_examples)
+    interval = estimate_interval(
+        metric, fmean(resampled.seeds), resampled.draws, resampled.num_examples, resampled.room
+    )
     return trial if interval is None else replace(trial, own_interval=(interval.low, interval.high))
 
 
@@ -174,6 +175,7 @@ def add_verdicts(job: SweepJob, trials: Sequence[Trial], resampled: Mapping[str,
         num_seeds_K=np.array([len(resampled[name].seeds) for name in paired]),
         seed_variance=seed_variance,
         num_repeats=num_repeats,
+        room=reference.room.below + reference.room.above,
     )
     positions = {name: index for index, name in enumerate(paired)}
     rivals = [positions[trial.id] for trial in contenders if trial.id in positions]
@@ -248,7 +250,7 @@ def estimate_own_interval(folder: Path, trial: Trial, metric: str) -> ScoreInter
     resampled = _resample(folder / "trials" / trial.id, metric, value)
     if resampled is None:
         return None
-    return estimate_interval(metric, value, resampled.draws, resampled.num_examples)
+    return estimate_interval(metric, value, resampled.draws, resampled.num_examples, resampled.room)
 
 
 def find_runner_up(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
@@ -286,10 +288,9 @@ def _resample(run: Path, metric: str, value: float) -> Resampled | None:
 
     if not (run / SCORES_FILE).is_file():
         return None
-    name = metric.removeprefix("eval.")
     for task, scored in read_scores(run):
-        if scored and name in task.aggregate(scored):
-            indices = np.random.default_rng(0).integers(0, len(scored), (NUM_RESAMPLES, len(scored))).tolist()
-            draws = [task.aggregate([scored[index] for index in row]).get(name, math.nan) for row in indices]
-            return Resampled(np.array(draws), len(scored), (value,), order if task.needs == "loss" else rows)
+        if scored and metric.removeprefix("eval.") in task.aggregate(scored):
+            found = resample_task(task, scored).get(metric)
+            digest = order if task.needs == "loss" else rows
+            return found and Resampled(found.draws_R, len(scored), (value,), digest, found.room)
     return None

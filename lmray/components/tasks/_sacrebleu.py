@@ -5,9 +5,9 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.base import AddUp, ScoredExample, Task
 from lmray.data.base import Example
 
 if TYPE_CHECKING:
@@ -31,10 +31,15 @@ class SacrebleuTask(Task):
         (statistics,) = self.corpus_metric()._extract_corpus_statistics([completion], [[example.completion]])
         return tuple(statistics)
 
-    def corpus_score(self, scored: Sequence[ScoredExample]) -> float:
+    def corpus_score(self, scored: Sequence[ScoredExample], add_up: AddUp) -> Any:
         """sacrebleu's corpus score, scaled to 0 to 1."""
-        totals = [sum(column) for column in zip(*(item.statistics for item in scored), strict=True)]
-        return to_fraction(self.corpus_metric()._compute_score_from_stats(totals).score)
+        import numpy as np
+
+        def score(totals: np.ndarray) -> float:
+            return to_fraction(self.corpus_metric()._compute_score_from_stats(totals.astype(int).tolist()).score)
+
+        columns = np.array([item.statistics for item in scored]).T
+        return np.apply_along_axis(score, 0, np.array([add_up(column) for column in columns]))
 
 
 def to_fraction(percent: float) -> float:

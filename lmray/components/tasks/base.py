@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, Self
 
 from pydantic import model_validator
 
@@ -15,6 +16,7 @@ from lmray.data.base import Example
 from lmray.store.metrics.names import is_metric, register_metric
 
 if TYPE_CHECKING:
+    import numpy as np
     import torch
     from transformers import PreTrainedTokenizerBase
 
@@ -34,6 +36,22 @@ class ScoredExample:
     statistics: tuple[float, ...] = ()
     """What the task's `statistics` returned: the numbers from which a corpus-level metric, such as BLEU, is
     computed."""
+
+
+class AddUp(Protocol):
+    """Returns the total of `values`, which has a number for each example. With the index of each example's bin in
+    `bins`, the last axis has the total of each bin. A bootstrap gives its resamples as an axis before that."""
+
+    def __call__(
+        self, values: Sequence[float] | np.ndarray, bins: np.ndarray | None = None, num_bins: int = 1, /
+    ) -> Any: ...
+
+
+def add_up_once(values: Sequence[float] | np.ndarray, bins: np.ndarray | None = None, num_bins: int = 1) -> Any:
+    """The `AddUp` that counts every example once."""
+    import numpy as np
+
+    return math.fsum(values) if bins is None else np.bincount(bins, values, num_bins)
 
 
 class Task(ComponentConfig):
@@ -156,7 +174,25 @@ class Task(ComponentConfig):
     def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
         """Combines the scores of one or more examples into metrics. A metric `NAME` is reported as `eval.NAME`.
 
+        A task that overrides this method is called once for each resample of a bootstrap. Overriding
+        `aggregate_totals` is far faster.
+        """
+        return {name: float(value) for name, value in self.aggregate_totals(scored, add_up_once).items()}
+
+    def aggregate_totals(self, scored: Sequence[ScoredExample], add_up: AddUp) -> dict[str, Any]:
+        """The metrics as functions of the totals that `add_up` returns, so that one call serves all resamples.
+
         The default is the mean of each score. An example that lacks a score counts as 0.
         """
         names = {name for item in scored for name in item.scores}
-        return {name: sum(item.scores.get(name, 0.0) for item in scored) / len(scored) for name in sorted(names)}
+        return {name: add_up([item.scores.get(name, 0.0) for item in scored]) / len(scored) for name in sorted(names)}
+
+
+def average_present_scores(scored: Sequence[ScoredExample], names: Sequence[str], add_up: AddUp) -> dict[str, Any]:
+    """The mean of each score of `names` over the examples that have it. A score that none has is left out."""
+    means = {}
+    for name in names:
+        is_present = [name in item.scores for item in scored]
+        if any(is_present):
+            means[name] = add_up([item.scores.get(name, 0.0) for item in scored]) / add_up(is_present)
+    return means

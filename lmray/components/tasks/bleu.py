@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from lmray.components.tasks._sacrebleu import SacrebleuTask, to_fraction
 from lmray.components.tasks._words import UNSPACED, sample_references
-from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.base import AddUp, ScoredExample
 from lmray.data.base import Example
 
 if TYPE_CHECKING:
@@ -43,8 +43,8 @@ class Bleu(SacrebleuTask):
         metric = _metric(self.tokenize, self.lowercase, effective_order=True)
         return {"bleu": to_fraction(metric.sentence_score(completion, [example.completion]).score)}
 
-    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        return {"bleu": self.corpus_score(scored)}
+    def aggregate_totals(self, scored: Sequence[ScoredExample], add_up: AddUp) -> dict[str, Any]:
+        return {"bleu": self.corpus_score(scored, add_up)}
 
 
 def _choose_tokenizer(references: Sequence[str]) -> str:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from lmray.components.tasks._sacrebleu import SacrebleuTask, to_fraction
-from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.base import AddUp, ScoredExample
 from lmray.data.base import Example
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ class Chrf(SacrebleuTask):
     def score(self, example: Example, completion: str) -> dict[str, float]:
         return {"chrf": to_fraction(_metric(self.word_order).sentence_score(completion, [example.completion]).score)}
 
-    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        return {"chrf": self.corpus_score(scored)}
+    def aggregate_totals(self, scored: Sequence[ScoredExample], add_up: AddUp) -> dict[str, Any]:
+        return {"chrf": self.corpus_score(scored, add_up)}
 
 
 @cache

@@ -7,17 +7,18 @@ equation 3. Differs from the paper in: 10 bins instead of 15, as validation sets
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Sequence
-from statistics import fmean
-from typing import Self
+from typing import TYPE_CHECKING, Any, Self
 
 from lmray.components.tasks._labels import read_asked_label
-from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.base import AddUp, ScoredExample, Task, add_up_once
 from lmray.components.tasks.macro_f1 import compute_macro_f1
 from lmray.components.tasks.multiple_choice import argmax
 from lmray.data.base import Example
 from lmray.errors import DataError
+
+if TYPE_CHECKING:
+    import numpy as np
 
 NUM_BINS = 10
 
@@ -67,22 +68,28 @@ class Decision(Task):
             example.completion, label or "", {"accuracy": float(label == example.completion)}, statistics
         )
 
-    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        metrics = {"accuracy": fmean(item.scores["accuracy"] for item in scored), "macro_f1": compute_macro_f1(scored)}
+    def aggregate_totals(self, scored: Sequence[ScoredExample], add_up: AddUp) -> dict[str, Any]:
+        accuracy = add_up([item.scores["accuracy"] for item in scored]) / len(scored)
+        metrics = {"accuracy": accuracy, "macro_f1": compute_macro_f1(scored, add_up)}
         has_probabilities = len(scored[0].statistics) > 2
         if not has_probabilities:
             return metrics
 
         decisions = [(item.statistics[2], item.scores["accuracy"]) for item in scored]
         return metrics | {
-            "calibration_error": compute_calibration_error(decisions),
-            "log_loss": fmean(item.statistics[3] for item in scored),
+            "calibration_error": compute_calibration_error(decisions, add_up),
+            "log_loss": add_up([item.statistics[3] for item in scored]) / len(scored),
         }
 
 
-def compute_calibration_error(decisions: Sequence[tuple[float, float]]) -> float:
+def compute_calibration_error(decisions: Sequence[tuple[float, float]], add_up: AddUp = add_up_once) -> Any:
     """The expected calibration error. Each decision is its confidence, and 1 if it is right or else 0."""
-    overconfidence_by_bin = defaultdict[int, float](float)
-    for confidence, accuracy in decisions:
-        overconfidence_by_bin[min(int(confidence * NUM_BINS), NUM_BINS - 1)] += confidence - accuracy
-    return sum(map(abs, overconfidence_by_bin.values())) / len(decisions)
+    import numpy as np
+
+    confidences, is_right = np.array(decisions, dtype=float).T
+    overconfidence_by_bin = add_up(confidences - is_right, assign_bins(confidences), NUM_BINS)
+    return abs(overconfidence_by_bin).sum(-1) / len(confidences)
+
+
+def assign_bins(confidences: np.ndarray) -> np.ndarray:
+    return (confidences * NUM_BINS).astype(int).clip(max=NUM_BINS - 1)

@@ -8,12 +8,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from statistics import fmean
-from typing import Annotated, get_args
+from typing import Annotated, Any, get_args
 
 from pydantic import Field, model_validator
 
 from lmray.component_types import REWARDS
-from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.base import AddUp, ScoredExample, Task, average_present_scores
 from lmray.config import Component, ComponentConfig
 from lmray.errors import ConfigError
 from lmray.inference.episodes.args import EpisodeArgs
@@ -71,15 +71,14 @@ class Episodes(EpisodeArgs, Task):
             scores[name] = fmean(episode.stop_reason == reason for episode in episodes)
         return scores
 
-    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
+    def aggregate_totals(self, scored: Sequence[ScoredExample], add_up: AddUp) -> dict[str, Any]:
         """Means over the tasks that have the score. Episodes of one task are alike, so errors are over tasks."""
+        import numpy as np
+
         metrics = {}
-        for name in self.metrics:
+        for name, mean in average_present_scores(scored, self.metrics, add_up).items():
+            metrics[name] = mean
             values = [item.scores[name] for item in scored if name in item.scores]
-            if not values:
-                continue
-            metrics[name] = mean = fmean(values)
             if name in WITH_STDERR and len(values) > 1:
-                variance = sum((value - mean) ** 2 for value in values) / (len(values) - 1)
-                metrics[f"{name}_stderr"] = math.sqrt(variance / len(values))
+                metrics[f"{name}_stderr"] = float(np.std(values, ddof=1)) / math.sqrt(len(values))
         return metrics

@@ -7,11 +7,10 @@ prompts are our own, and the two orders are averaged, so that a win and a tie co
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import fmean
-from typing import Self
+from typing import Any, Self
 
 from lmray.components.tasks._judge.config import JudgeConfig
-from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.base import AddUp, ScoredExample, Task, average_present_scores
 from lmray.data.base import Example
 from lmray.data.chat.contents import list_images
 from lmray.errors import DataError
@@ -39,7 +38,5 @@ class Judge(JudgeConfig, Task):
                 raise DataError(example.where, "has an image, but the task `judge` takes only text", hint=hint)
         return self
 
-    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        """Each score's mean over the examples that have it."""
-        values = {name: [item.scores[name] for item in scored if name in item.scores] for name in self.metrics}
-        return {name: fmean(scores) for name, scores in values.items() if scores}
+    def aggregate_totals(self, scored: Sequence[ScoredExample], add_up: AddUp) -> dict[str, Any]:
+        return average_present_scores(scored, self.metrics, add_up)

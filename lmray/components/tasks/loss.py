@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
+from typing import Any
 
-from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.base import AddUp, ScoredExample, Task
 
 
 class Loss(Task):
@@ -13,7 +13,13 @@ class Loss(Task):
 
     metrics = ("loss", "perplexity")
 
-    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        """`statistics` are an example's summed loss in nats and its number of supervised tokens."""
-        total, count = (math.fsum(item.statistics[index] for item in scored) for index in (0, 1))
-        return {"loss": total / count, "perplexity": math.exp(total / count)}
+    def aggregate_totals(self, scored: Sequence[ScoredExample], add_up: AddUp) -> dict[str, Any]:
+        import numpy as np
+
+        loss = compute_token_loss(scored, add_up)
+        return {"loss": loss, "perplexity": np.exp(loss)}
+
+
+def compute_token_loss(scored: Sequence[ScoredExample], add_up: AddUp) -> Any:
+    """From statistics that are an example's summed loss in nats and its number of supervised tokens."""
+    return add_up([item.statistics[0] for item in scored]) / add_up([item.statistics[1] for item in scored])

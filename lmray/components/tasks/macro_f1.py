@@ -6,11 +6,11 @@ and no false positive of another.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
+from typing import Any
 
 from lmray.components.tasks._labels import LabelTask
-from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.base import AddUp, ScoredExample
 from lmray.data.base import Example
 
 
@@ -25,15 +25,22 @@ class MacroF1(LabelTask):
         predicted = self.extract_label(completion)
         return self.labels.index(example.completion.strip()), -1 if predicted is None else self.labels.index(predicted)
 
-    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        return {"macro_f1": compute_macro_f1(scored)}
+    def aggregate_totals(self, scored: Sequence[ScoredExample], add_up: AddUp) -> dict[str, Any]:
+        return {"macro_f1": compute_macro_f1(scored, add_up)}
 
 
-def compute_macro_f1(scored: Sequence[ScoredExample]) -> float:
-    """From statistics that begin with the indices of the reference and of the prediction."""
-    # Equals scikit-learn's f1_score (see the test), whose input checks are too slow for a thousand resamples.
-    expected = Counter(item.statistics[0] for item in scored)
-    predicted = Counter(item.statistics[1] for item in scored)
-    hits = Counter(item.statistics[0] for item in scored if item.statistics[0] == item.statistics[1])
-    seen = (expected.keys() | predicted.keys()) - {-1}
-    return sum(2 * hits[label] / (expected[label] + predicted[label]) for label in seen) / len(seen)
+def compute_macro_f1(scored: Sequence[ScoredExample], add_up: AddUp) -> Any:
+    hits, mistakes = count_by_label(scored, add_up)
+    return (2 * hits / (2 * hits + mistakes).clip(1)).sum(-1) / (hits + mistakes > 0).sum(-1)
+
+
+def count_by_label(scored: Sequence[ScoredExample], add_up: AddUp) -> tuple[Any, Any]:
+    """Each label's true positives, and its false positives and negatives together. The examples' statistics begin with
+    the indices of the reference and of the prediction."""
+    import numpy as np
+
+    expected, predicted = np.array([item.statistics[:2] for item in scored], dtype=int).T
+    is_wrong = expected != predicted
+    num_labels = max(expected.max(), predicted.max()) + 1
+    false_positives = add_up(is_wrong & (predicted >= 0), predicted.clip(0), num_labels)
+    return add_up(~is_wrong, expected, num_labels), add_up(is_wrong, expected, num_labels) + false_positives

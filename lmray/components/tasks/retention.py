@@ -7,15 +7,15 @@ name, so that they are never replayed.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from importlib.resources import files
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import Field, model_validator
 
 from lmray.component_types import MAPPINGS
-from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.base import AddUp, ScoredExample, Task
+from lmray.components.tasks.loss import compute_token_loss
 from lmray.config import Component, HoldsPath
 from lmray.data.base import Example, Mapping
 from lmray.data.spec import DataSource, DataSpec
@@ -54,7 +54,5 @@ class Retention(Task):
         )
         return [Example((), f"general text:{number}", text=text) for number, text in enumerate(paragraphs, 1)]
 
-    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        """`statistics` are a sequence's summed loss in nats and its number of supervised tokens."""
-        total, count = (math.fsum(item.statistics[index] for item in scored) for index in (0, 1))
-        return {"retention_loss": total / count}
+    def aggregate_totals(self, scored: Sequence[ScoredExample], add_up: AddUp) -> dict[str, Any]:
+        return {"retention_loss": compute_token_loss(scored, add_up)}

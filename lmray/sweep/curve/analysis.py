@@ -13,7 +13,7 @@ import numpy as np
 from lmray.components.methods.base import list_validation_metrics
 from lmray.components.tasks.base import ScoredExample, Task
 from lmray.errors import ConfigError, LmrayError
-from lmray.evaluate.confidence import NUM_RESAMPLES
+from lmray.evaluate.confidence import Bootstrap, Room, resample_ratio, resample_task
 from lmray.evaluate.scores import read_scores
 from lmray.job import SweepJob
 from lmray.job.sweep import FRACTION_KEY, SEED_KEY
@@ -68,18 +68,20 @@ def read_curve(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> Learning
     plans = [read_json(path / RunFolder.PLAN, hint=RESTART_HINT) for path in folders]
     sizes_KS = np.reshape([plan["data"]["row_counts"]["trained"] for plan in plans], (len(seeds), -1))
     values_KS = np.array([[trial.metrics[metric] for trial in row] for row in grid])
-    resampled, num_examples = _resample_runs(job, folders, metric)
-    resampled_RKS = resampled.reshape(-1, *values_KS.shape)
+    runs, num_examples = _resample_runs(job, folders, metric)
+    resampled = np.stack([run.draws_R for run in runs], axis=1)
+    resampled_RKS = resampled[np.isfinite(resampled).all(axis=1)].reshape(-1, *values_KS.shape)
     fit = fit_curve(sizes_KS.mean(axis=0), values_KS, resampled_RKS, mode=mode)
-    fit = widen_curve(fit, metric, resampled_RKS, num_examples)
+    rooms_S2 = np.reshape([(run.room.below, run.room.above) for run in runs], (*values_KS.shape, 2)).mean(axis=0)
+    fit = widen_curve(fit, metric, resampled_RKS, num_examples, [Room(*room) for room in rooms_S2.tolist()])
     return LearningCurve(job, grid, sizes_KS.mean(axis=0).tolist(), num_examples, fit)
 
 
-def _resample_runs(job: SweepJob, folders: Sequence[Path], metric: str) -> tuple[np.ndarray, int]:
+def _resample_runs(job: SweepJob, folders: Sequence[Path], metric: str) -> tuple[list[Bootstrap], int]:
     """Bootstraps `metric` for the runs in `folders`, from the method's per-example values or else a task's scores.
 
     Returns:
-        An array with a row for each resample and a column for each run, and the number of validation examples.
+        The bootstrap of each run, and the number of validation examples.
     """
     different_sets = LmrayError(f"sweep `{job.name}`", "its trials have different validation sets", hint=RESTART_HINT)
     is_own = metric in list_validation_metrics(job.job.method)
@@ -91,28 +93,12 @@ def _resample_runs(job: SweepJob, folders: Sequence[Path], metric: str) -> tuple
         scores = [_read_metric_scores(path, metric) for path in folders]
         if len({tuple(example.expected for example in scored) for _, scored in scores}) > 1:
             raise different_sets
-        return resample_metric(scores, metric.removeprefix("eval.")), len(scores[0][1])
+        return [resample_task(task, scored)[metric] for task, scored in scores], len(scores[0][1])
 
     count = len(tables[0])
     if any(len(table_N2) != count for table_N2 in tables):
         raise different_sets
-    values = np.stack(tables)
-    generator = np.random.default_rng(0)
-    sums = np.stack([values[:, generator.integers(0, count, count)].sum(axis=1) for _ in range(NUM_RESAMPLES)])
-    return sums[..., 0] / sums[..., 1].clip(1), count
-
-
-def resample_metric(scores: Sequence[tuple[Task, Sequence[ScoredExample]]], name: str) -> np.ndarray:
-    """Bootstraps the metric `name`, and returns an array with a row for each resample and a column for each run. All
-    runs get the same examples. Resamples on which the metric is undefined are left out."""
-    generator = np.random.default_rng(0)
-    count = len(scores[0][1])
-    rows = []
-    for _ in range(NUM_RESAMPLES):
-        indices = generator.integers(0, count, count).tolist()
-        rows.append([task.aggregate([scored[i] for i in indices]).get(name, math.nan) for task, scored in scores])
-    values = np.array(rows)
-    return values[np.isfinite(values).all(axis=1)]
+    return [Bootstrap(np.divide(*table_N2.sum(0)), resample_ratio(table_N2), count) for table_N2 in tables], count
 
 
 def _find_trial(job: SweepJob, trials: Sequence[Trial], values: Mapping[str, Any]) -> Trial:

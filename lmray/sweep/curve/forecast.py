@@ -9,12 +9,13 @@ Shapes: R bootstrap resamples, K seeds, S = 4 sizes, G = 3 gains between them.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
 
-from lmray.evaluate.confidence import CONFIDENCE_LEVEL, estimate_interval, widen_difference
+from lmray.evaluate.confidence import NO_ROOM, TAILS, Room, estimate_difference, estimate_interval
 
 Verdict = Literal["improving", "accelerating", "flat", "not monotone", "noisy"]
 DECAY_RANGE = (0.25, 1.0)
@@ -37,7 +38,7 @@ class Interval:
 
     @classmethod
     def from_samples(cls, value: float, samples_R: np.ndarray) -> Interval:
-        low, high = np.quantile(samples_R, [(1 - CONFIDENCE_LEVEL) / 2, (1 + CONFIDENCE_LEVEL) / 2])
+        low, high = np.quantile(samples_R, TAILS)
         return cls(float(value), float(min(low, value)), float(max(high, value)))
 
 
@@ -80,18 +81,22 @@ def fit_curve(sizes_S: np.ndarray, values_KS: np.ndarray, resampled_RKS: np.ndar
     return CurveFit(points, changes, verdict, forecast)
 
 
-def widen_curve(fit: CurveFit, metric: str, resampled_RKS: np.ndarray, num_examples: int) -> CurveFit:
-    """Gives the intervals of a score room for the rows that the validation set has missed, which no resample has."""
-    draws_RS = resampled_RKS.mean(axis=1)
+def widen_curve(
+    fit: CurveFit, metric: str, resampled_RKS: np.ndarray, num_examples: int, rooms: Sequence[Room] = (NO_ROOM,) * 4
+) -> CurveFit:
+    """Widens each interval to that of an evaluation, which allows for skew and for the rows that the validation set has
+    missed. `rooms` has the room of each size."""
+    draws_SR = resampled_RKS.mean(axis=1).T
     points = []
-    for point, draws_R in zip(fit.points, draws_RS.T, strict=True):
-        own = estimate_interval(metric, point.value, draws_R, num_examples) or point
+    for point, draws_R, room in zip(fit.points, draws_SR, rooms, strict=True):
+        own = estimate_interval(metric, point.value, draws_R, num_examples, room) or point
         points.append(Interval(point.value, min(point.low, own.low), max(point.high, own.high)))
 
     changes = []
-    for change, differences_R in zip(fit.changes, np.diff(draws_RS).T, strict=True):
-        low, high = widen_difference(metric, change.value, (change.low, change.high), differences_R, num_examples)
-        changes.append(Interval(change.value, low, high))
+    for index, change in enumerate(fit.changes):
+        differences_R = draws_SR[index + 1] - draws_SR[index]
+        own = estimate_difference(metric, change.value, differences_R, num_examples, rooms[index + 1] - rooms[index])
+        changes.append(Interval(change.value, min(change.low, own.low), max(change.high, own.high)))
 
     # "Flat" claims that the whole interval of the last change is negligible.
     verdict = fit.verdict

@@ -14,7 +14,7 @@ import numpy as np
 
 from lmray.errors import ArtifactError
 from lmray.evaluate.completions import CompletionRecord
-from lmray.evaluate.confidence import NUM_RESAMPLES, TAILS, MetricDelta, widen_difference
+from lmray.evaluate.confidence import MetricDelta, estimate_difference, resample_totals
 from lmray.evaluate.error_page import load_errors, render_changes
 from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.metric_table import format_name
@@ -267,13 +267,8 @@ def _estimate_change(changes: RowChanges) -> MetricDelta | None:
     count = len(differences_N)
     if not count or not np.isfinite(differences_N).all():
         return None
-
-    generator = np.random.default_rng(0)
-    means_R = np.array([differences_N[generator.integers(0, count, count)].mean() for _ in range(NUM_RESAMPLES)])
-    delta = float(differences_N.mean())
-    low, high = np.quantile(means_R, TAILS)
-    low, high = widen_difference(f"eval.{metric}", delta, (float(low), float(high)), means_R, count)
-    return MetricDelta(delta, low, high, count)
+    means_R = resample_totals(differences_N) / count
+    return estimate_difference(f"eval.{metric}", float(differences_N.mean()), means_R, count)
 
 
 def _is_higher_better(changes: RowChanges) -> bool:

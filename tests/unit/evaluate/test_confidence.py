@@ -7,18 +7,23 @@ import math
 import numpy as np
 import pytest
 import sacrebleu
+from sklearn.metrics import f1_score
 
-from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.base import ScoredExample, Task
 from lmray.components.tasks.bleu import Bleu
+from lmray.components.tasks.decision import Decision
 from lmray.components.tasks.episodes import Episodes
 from lmray.components.tasks.exact_match import ExactMatch
 from lmray.components.tasks.loss import Loss
 from lmray.components.tasks.macro_f1 import MacroF1
 from lmray.data.base import Example
 from lmray.evaluate.confidence import (
+    NUM_BLOCKS,
     compute_deltas,
     estimate_interval_from_sums,
     reference_label,
+    resample_task,
+    resample_totals,
     summarize_uncertainty,
     wilson_interval,
 )
@@ -53,29 +58,6 @@ def matches(*values: float):
     return [(ExactMatch(), [ScoredExample("", "", {"exact_match": value}) for value in values])]
 
 
-def quantile(values: list[float], share: float) -> float:
-    """Linear interpolation between the two nearest ranks."""
-    ordered = sorted(values)
-    place = share * (len(ordered) - 1)
-    low = math.floor(place)
-    return ordered[low] + (place - low) * (ordered[min(low + 1, len(ordered) - 1)] - ordered[low])
-
-
-def naive(metric, *, num_resamples: int, seed: int) -> tuple[float, float, float]:
-    """Delta and interval of `metric(expected, answers)`, recomputed from the texts for each resample."""
-    generator = np.random.default_rng(seed)
-    differences = []
-    for _ in range(num_resamples):
-        chosen = generator.integers(0, len(EXPECTED), len(EXPECTED))
-        one, other = (
-            metric([EXPECTED[index] for index in chosen], [ANSWERS[label][index] for index in chosen])
-            for label in ("tuned", "base")
-        )
-        differences.append(one - other)
-    delta = metric(EXPECTED, ANSWERS["tuned"]) - metric(EXPECTED, ANSWERS["base"])
-    return delta, quantile(differences, 0.025), quantile(differences, 0.975)
-
-
 def corpus_bleu(expected, answers) -> float:
     return min(sacrebleu.corpus_bleu(list(answers), [list(expected)]).score / 100, 1.0)
 
@@ -84,21 +66,99 @@ def share_equal(expected, answers) -> float:
     return sum(one == other for one, other in zip(expected, answers, strict=True)) / len(expected)
 
 
+def macro_f1(expected, answers) -> float:
+    predicted = [answer if answer in EXPECTED else "none" for answer in answers]
+    return float(f1_score(expected, predicted, labels=sorted({*expected, *predicted} - {"none"}), average="macro"))
+
+
 @pytest.mark.parametrize(
     ("task", "name", "metric"),
-    [(Bleu(), "eval.bleu", corpus_bleu), (ExactMatch(), "eval.exact_match_strict", share_equal)],
-    ids=["bleu", "exact_match"],
+    [
+        (Bleu(), "eval.bleu", corpus_bleu),
+        (ExactMatch(), "eval.exact_match_strict", share_equal),
+        (MacroF1(), "eval.macro_f1", macro_f1),
+    ],
+    ids=["bleu", "exact_match", "macro_f1"],
 )
-@pytest.mark.parametrize("seed", [0, 7])
-def test_intervals_match_a_naive_bootstrap(task, name, metric, seed):
-    targets = {label: evidence(task, answers) for label, answers in ANSWERS.items()}
-    found = compute_deltas(targets, num_resamples=200, seed=seed)["tuned"][name]
-    delta, low, high = naive(metric, num_resamples=200, seed=seed)
-    missed = Z_SQUARED / (len(EXPECTED) + Z_SQUARED)
-    swing = 1.0 if metric is share_equal else abs(delta)
-    low = min(low, delta * (1 - missed) - swing * missed)
-    high = max(high, delta * (1 - missed) + swing * missed)
-    assert (found.delta, found.low, found.high) == pytest.approx((delta, low, high), abs=1e-12)
+def test_each_resample_has_the_metric_of_its_texts(task, name, metric):
+    answers = [*ANSWERS["tuned"][:3], EXPECTED[2], "one line"]
+    draws = resample_task(*evidence(task, answers)[0])[name].draws_R
+    for draw, chosen in zip(draws, np.random.default_rng(0).integers(0, 5, (12, 5)), strict=False):
+        assert draw == pytest.approx(metric([EXPECTED[row] for row in chosen], [answers[row] for row in chosen]))
+
+
+def test_blocks_of_rows_give_the_spread_of_single_rows_whatever_their_order():
+    count = 4 * NUM_BLOCKS + 7
+    values = np.arange(count) % 2
+    assert (resample_totals(np.ones(count)) == count).all()
+    assert resample_totals(values).std() == pytest.approx(math.sqrt(count) / 2, rel=0.1)
+
+    own = summarize_uncertainty({"tuned": matches(*values.tolist())})["intervals"]["tuned"]["eval.exact_match"]
+    assert (own["low"], own["high"]) == pytest.approx(wilson_interval(values.mean(), count))
+
+
+def test_a_task_with_its_own_formula_gets_the_same_resamples():
+    class OwnMean(ExactMatch):
+        def aggregate(self, scored):
+            return {"exact_match": sum(item.scores["exact_match"] for item in scored) / len(scored)}
+
+    class Highest(ExactMatch):
+        def aggregate(self, scored):
+            return {"exact_match": max(item.scores["exact_match"] for item in scored)}
+
+    def resample(task: type[Task]):
+        ((_, scored),) = matches(0.1, 0.5, 0.6, 0.9)
+        return resample_task(task.model_construct(), scored)["eval.exact_match"].draws_R
+
+    assert resample(OwnMean) == pytest.approx(resample(ExactMatch))
+    assert set(resample(Highest)) == {0.1, 0.5, 0.6, 0.9}
+
+
+def decide(*rows):
+    """Each row has the right label, the predicted label, and the probability of the prediction."""
+    scored = []
+    for right, predicted, confidence in rows:
+        loss = -math.log(confidence if right == predicted else 1 - confidence)
+        scored.append(
+            ScoredExample("", "", {"accuracy": float(right == predicted)}, (right, predicted, confidence, loss))
+        )
+    return [(Decision(), scored)]
+
+
+@pytest.mark.parametrize(("num_rare", "low"), [(1, 0.671), (10, 0.919), (50, 0.963)])
+def test_macro_f1_is_as_certain_as_its_rarest_label(num_rare, low):
+    """Wilson's lowest recall for one row of one is 0.207, which is an F1 of 0.342. The other label's is about 1."""
+    scores = decide(*[(0, 0, 0.9)] * (100 - num_rare), *[(1, 1, 0.9)] * num_rare)
+    found = summarize_uncertainty({"base": scores, "tuned": scores})
+    assert found["intervals"]["tuned"]["eval.macro_f1"]["low"] == pytest.approx(low, abs=1e-3)
+    assert found["intervals"]["tuned"]["eval.accuracy"]["low"] == pytest.approx(0.963, abs=1e-3)
+    assert found["deltas"]["tuned"]["eval.macro_f1"]["low"] == pytest.approx(low - 1, abs=1e-3)
+
+
+@pytest.mark.parametrize(("num_rare", "is_shown"), [(1, False), (10, True)])
+def test_a_gain_in_macro_f1_takes_more_than_one_rare_row(num_rare, is_shown):
+    common = [(0, 0, 0.9)] * 99
+    targets = {"base": decide(*common, *[(1, 0, 0.9)] * num_rare), "tuned": decide(*common, *[(1, 1, 0.9)] * num_rare)}
+    assert (compute_deltas(targets)["tuned"]["eval.macro_f1"].low > 0) == is_shown
+
+
+@pytest.mark.parametrize(("confidence", "may_be_calibrated"), [(0.9, True), (0.55, False)])
+def test_a_gap_that_chance_explains_shows_no_calibration_error(confidence, may_be_calibrated):
+    found = summarize_uncertainty({"tuned": decide(*[(0, 0, confidence)] * 20)})["intervals"]["tuned"]
+    assert (found["eval.calibration_error"]["low"] == 0) == may_be_calibrated
+
+
+def test_the_interval_of_a_skewed_loss_holds_its_mean():
+    samples = np.random.default_rng(0).lognormal(1, 1, (200, 30))
+    found = [estimate_interval_from_sums("eval.loss", row.mean(), np.stack([row, np.ones(30)], 1)) for row in samples]
+    assert np.mean([interval.low <= math.exp(1.5) <= interval.high for interval in found]) >= 0.91
+
+
+def test_a_loss_without_a_mistake_allows_for_mistakes():
+    scored = [ScoredExample("", "", {}, (loss, 1)) for loss in np.linspace(0.0, 0.002, 20)]
+    found = summarize_uncertainty({"tuned": [(Loss(), scored)]})["intervals"]["tuned"]
+    assert found["eval.loss"]["high"] == pytest.approx(0.162, abs=1e-3)
+    assert found["eval.perplexity"]["high"] == pytest.approx(math.exp(found["eval.loss"]["high"]))
 
 
 @pytest.mark.parametrize(
@@ -107,14 +167,14 @@ def test_intervals_match_a_naive_bootstrap(task, name, metric, seed):
 )
 def test_rows_that_all_agree_get_tangos_score_interval(base, tuned, expected):
     targets = {"base": matches(*[base] * 20), "tuned": matches(*[tuned] * 20)}
-    found = compute_deltas(targets, num_resamples=20)["tuned"]["eval.exact_match"]
+    found = compute_deltas(targets)["tuned"]["eval.exact_match"]
     assert (found.low, found.high) == pytest.approx(expected, abs=1e-4)
 
 
 def test_one_miss_does_not_raise_the_lower_bound():
     def find_low(*tuned):
         targets = {"base": matches(*[0] * 20), "tuned": matches(*tuned)}
-        return compute_deltas(targets, num_resamples=100)["tuned"]["eval.exact_match"].low
+        return compute_deltas(targets)["tuned"]["eval.exact_match"].low
 
     assert find_low(0, *[1] * 19) < find_low(0.99, *[1] * 19) < find_low(*[1] * 20)
 
@@ -167,9 +227,7 @@ def test_losses_are_token_weighted_in_every_resample():
     def sums(*pairs):
         return [(Loss(), [ScoredExample("", "", {}, pair) for pair in pairs])]
 
-    found = compute_deltas({"base": sums((9.0, 3), (1.0, 1)), "tuned": sums((6.0, 3), (1.0, 1))}, num_resamples=400)[
-        "tuned"
-    ]
+    found = compute_deltas({"base": sums((9.0, 3), (1.0, 1)), "tuned": sums((6.0, 3), (1.0, 1))})["tuned"]
     assert found["eval.loss"].delta == pytest.approx(7 / 4 - 10 / 4)
     assert (found["eval.loss"].low, found["eval.loss"].high) == (pytest.approx(-1.0), pytest.approx(0.0))
     assert found["eval.perplexity"].delta == pytest.approx(math.exp(7 / 4) - math.exp(10 / 4))
@@ -177,13 +235,13 @@ def test_losses_are_token_weighted_in_every_resample():
 
 def test_corpus_metric_is_recomputed_per_resample():
     targets = {label: evidence(MacroF1(), answers) for label, answers in ANSWERS.items()}
-    found = compute_deltas(targets, num_resamples=50)["tuned"]["eval.macro_f1"]
+    found = compute_deltas(targets)["tuned"]["eval.macro_f1"]
     assert found.delta == pytest.approx(2 / 5 - 1 / 5) and found.low <= found.delta <= found.high
 
 
 def test_reference_is_base_or_the_first_target():
     assert (reference_label(["a", "base"]), reference_label(["b", "a"])) == ("base", "b")
-    found = compute_deltas({"a": matches(1, 1), "base": matches(1, 0), "c": matches(0, 0)}, num_resamples=10)
+    found = compute_deltas({"a": matches(1, 1), "base": matches(1, 0), "c": matches(0, 0)})
     assert {label: one["eval.exact_match"].delta for label, one in found.items()} == {"a": 0.5, "c": -0.5}
 
 

@@ -26,25 +26,32 @@ def make_grouping(sizes):
 
 
 def test_right_or_wrong_scores_get_the_exact_sign_test():
-    old = make_sample([1] * 9 + [0] * 2 + [1] * 20)
-    new = make_sample([0] * 9 + [1] * 2 + [1] * 20)
-    assert compute_p_value(new, old, better="max") == pytest.approx(stats.binomtest(2, 11, alternative="less").pvalue)
-    assert compute_p_value(new, old, better="min") == 1
+    gains_N = np.array([-1] * 9 + [1] * 2 + [0] * 20)
+    assert compute_p_value(gains_N) == pytest.approx(stats.binomtest(2, 11, alternative="less").pvalue)
+    assert compute_p_value(-gains_N) == 1
 
 
-def test_a_loss_gets_the_paired_t_test_and_t_intervals():
+@pytest.mark.parametrize("missed_gain", [0.0, 6.0])
+def test_other_scores_get_the_chance_of_a_gain_under_random_weights(missed_gain):
     generator = np.random.default_rng(0)
-    old_N = generator.gamma(4, size=30)
-    new_N = old_N + generator.normal(0.2, 0.5, size=30)
-    new = make_sample(new_N)
-    old = make_sample(old_N)
-    expected = stats.ttest_rel(new_N, old_N, alternative="greater").pvalue
-    assert compute_p_value(new, old, better="min") == pytest.approx(expected)
+    gains_N = generator.normal(-0.6, 1, 20)
+    with_missed = np.append(gains_N, max(missed_gain, abs(gains_N).max()))
+    expected = np.mean(generator.exponential(size=(100_000, 21)) @ with_missed >= 0)
+    assert compute_p_value(gains_N, missed_gain) == pytest.approx(expected, rel=0.1)
 
-    change = estimate_change(new, old)
+
+def test_a_loss_gets_t_intervals_that_reach_further_into_a_long_tail():
+    old_N = np.linspace(2, 6, 30)
+    new_N = 1.2 * old_N
+    new = make_sample(new_N)
+    change = estimate_change(new, make_sample(old_N))
     assert (change.low, change.high) == pytest.approx(stats.ttest_rel(new_N, old_N).confidence_interval())
     score = estimate_score(new)
     assert (score.low, score.high) == pytest.approx(stats.ttest_1samp(new_N, 0).confidence_interval())
+
+    skewed = estimate_score(make_sample(np.exp(old_N)))
+    plain = stats.ttest_1samp(np.exp(old_N), 0).confidence_interval()
+    assert skewed.low == pytest.approx(plain.low) and skewed.high > 1.02 * plain.high
 
 
 def test_the_interval_of_a_loss_weighs_rows_by_their_tokens_as_a_bootstrap_does():
@@ -64,12 +71,38 @@ def test_rows_that_agree_claim_no_certainty():
     change = estimate_change(right, right)
     assert change.low < 0 < change.high
     assert estimate_score(make_sample([2.5], [3])).low is None
-    assert compute_p_value(make_sample([0.5] * 3), make_sample([0.75] * 3), better="max") == 1 / 8
+    assert compute_p_value(np.full(3, -0.25)) == 1 / 8
 
 
 def test_rounding_is_no_change():
     old_N = np.linspace(2, 3, 100)
-    assert compute_p_value(make_sample(old_N * (1 + 1e-7)), make_sample(old_N), better="min") == 1
+    for factor, is_worse in ((1 + 1e-7, False), (1.01, True)):
+        test = find_worse_groups(make_sample(old_N * factor), make_sample(old_N), [make_grouping([100])], better="min")
+        assert bool(test.worse) == is_worse
+
+
+@pytest.mark.parametrize("num_groups", [5, 10])
+def test_many_small_losses_and_a_few_large_gains_are_no_harm(num_groups):
+    """The t-test fails a fifth of these samples and more."""
+    generator = np.random.default_rng(0)
+    groupings = [make_grouping([30] * num_groups)]
+    old_N = np.full(30 * num_groups, 5.0)
+    num_failed = 0
+    for _ in range(80):
+        new_N = old_N + 0.1 - (generator.random(len(old_N)) < 0.1) + generator.normal(0, 0.02, len(old_N))
+        num_failed += bool(find_worse_groups(make_sample(new_N), make_sample(old_N), groupings, better="min").worse)
+    assert num_failed <= 0.025 * 80
+
+
+@pytest.mark.parametrize(("harmed", "harm"), [(0, 0.1), (1, 3.0)])
+def test_rows_of_another_length_hide_no_harm(harmed, harm):
+    grouping = make_grouping([30, 30])
+    tokens_N = np.repeat([500, 1], 30)
+    old_N = 9.0 * tokens_N
+    noise_N = np.random.default_rng(0).normal(size=60) * np.sqrt(tokens_N)
+    new_N = old_N + noise_N + harm * tokens_N * (grouping.groups == harmed)
+    test = find_worse_groups(make_sample(new_N, tokens_N), make_sample(old_N, tokens_N), [grouping], better="min")
+    assert [group.name for group in test.worse] == [f"label {harmed}"]
 
 
 def test_only_groups_that_can_fail_count_in_the_correction():

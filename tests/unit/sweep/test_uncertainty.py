@@ -14,6 +14,7 @@ from scipy.stats import ttest_rel
 
 from lmray.components.tasks.base import ScoredExample
 from lmray.components.tasks.exact_match import ExactMatch
+from lmray.components.tasks.macro_f1 import MacroF1
 from lmray.evaluate.scores import save_scores
 from lmray.store.storage.files import write_json
 from lmray.sweep.answer import describe_answer, list_caveats
@@ -50,7 +51,7 @@ def test_the_best_of_equal_trials_is_rarely_called_better():
 
 def test_seeds_widen_an_interval():
     def interval(*seeds):
-        sides = (Resampled(np.zeros(9), COUNT, scores) for scores in (seeds, (2.0, 2.0)))
+        sides = (Resampled(np.full(9, np.mean(scores)), COUNT, scores) for scores in (seeds, (2.0, 2.0)))
         return compute_interval(*sides, num_trials=2, repeated=[seeds, (2.0, 2.0)])
 
     assert interval(1.0, 1.0)[1] < 0 < interval(0.5, 1.5)[1]
@@ -178,3 +179,21 @@ def test_trials_that_differ_alike_on_every_row_get_an_interval_with_a_width():
     assert compute_interval(right, wrong, num_trials=2, metric="eval.accuracy") == pytest.approx((0.678, 1), abs=1e-3)
     tie = compute_interval(right, right, num_trials=2, metric="eval.accuracy")
     assert tie == pytest.approx((-0.161, 0.161), abs=1e-3)
+
+
+def test_trials_that_agree_on_one_row_of_a_rare_label_are_not_tied_in_macro_f1(make, tmp_path):
+    job = make(space=SPACE, pick="tied", objectives={"eval.macro_f1": "max"}, job={"evaluate": {"tasks": ["macro_f1"]}})
+
+    def compare(num_rare):
+        labels = [0] * (400 - num_rare) + [1] * num_rare
+        rows = [ScoredExample("", "", {"macro_f1": 1.0}, (label, label)) for label in labels]
+        trials = []
+        for rank in (8, 2):
+            save_scores(tmp_path / "trials" / f"r{rank}", [(MacroF1(labels=("a", "b")), rows)])
+            metrics = {"eval.macro_f1": 1.0, "model.trainable_parameters": rank}
+            trials.append(Trial(f"r{rank}", {RANK: rank}, "finished", metrics))
+        return compare_trials(job, tmp_path, trials)
+
+    assert all(trial.is_tied for trial in compare(200))
+    (other,) = [trial for trial in compare(1) if not trial.is_tied]
+    assert other.interval == pytest.approx((-0.33, 0.33), abs=0.01)

@@ -14,11 +14,12 @@ from lmray.components.tasks.base import ScoredExample
 from lmray.components.tasks.loss import Loss
 from lmray.config import dump
 from lmray.errors import ConfigError, DataError, LmrayError
+from lmray.evaluate.confidence import resample_task
 from lmray.evaluate.scores import read_scores
 from lmray.programs import open_local_context, run_program
 from lmray.store.runs.listing import list_runs
 from lmray.store.storage.store import open_store, run_folder
-from lmray.sweep.curve.analysis import LearningCurve, read_curve, resample_metric
+from lmray.sweep.curve.analysis import LearningCurve, read_curve
 from lmray.sweep.curve.forecast import fit_curve
 from lmray.sweep.curve.jobs import check_curve, make_curve_sweep
 from lmray.sweep.curve.report import write_curve
@@ -154,7 +155,7 @@ def test_resamples_are_paired_and_weigh_tokens():
         [ScoredExample("", "", {}, (sum_ + shift * n, n)) for sum_, n in zip(sums, counts, strict=True)]
         for shift in (0, 1)
     ]
-    resampled = resample_metric([(Loss(), scored) for scored in runs], "loss")
+    resampled = np.stack([resample_task(Loss(), scored)["eval.loss"].draws_R for scored in runs], axis=1)
     indices = np.random.default_rng(0).integers(0, 4, 4)
     assert resampled[0, 0] == pytest.approx(sums[indices].sum() / counts[indices].sum())
     assert resampled[:, 1] - resampled[:, 0] == pytest.approx(1.0)
