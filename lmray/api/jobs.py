@@ -22,7 +22,7 @@ from lmray.config.reader import extend_document, parse_value
 from lmray.data.readers.folder_splits import find_split
 from lmray.errors import ConfigError, DataError
 from lmray.job import JOB_READING, Job, TrainJob, decode_job, load, open_stored_job
-from lmray.launcher.input_files import is_local_path
+from lmray.job.local_files import is_local_path
 from lmray.launcher.job_files import JOB_FILE
 from lmray.new.command import scaffold_training
 from lmray.new.hints import is_override, reword_errors, to_python

@@ -386,7 +386,7 @@ def _add_input(text: str, transfer: Transfer) -> str:
     """Adds the files of a relative path, folder or glob to `transfer`, and returns what names them on the cluster.
     Any other text, such as a URL, stays as it is."""
     from lmray.data.readers.table_formats import check_before_upload
-    from lmray.launcher.input_files import is_local_path, list_source_files
+    from lmray.job.local_files import is_local_path, list_source_files
 
     if text.startswith(("/", "~")) or not is_local_path(text) or is_override(text):
         return text

@@ -15,16 +15,15 @@ from lmray.config.paths import entry_file, is_relative, leave_partitions, list_p
 from lmray.data.readers.table_formats import check_before_upload
 from lmray.errors import ConfigError
 from lmray.job import Job, PipelineJob, SweepJob
-from lmray.job.space import with_values
-from lmray.launcher.input_files import (
-    collect_job_files,
-    format_job,
+from lmray.job.local_files import (
     is_local_path,
     is_secret_field,
     list_secret_files,
     list_source_files,
     select_inputs,
 )
+from lmray.job.space import with_values
+from lmray.launcher.input_files import collect_job_files, format_job
 from lmray.launcher.job_files import JOB_FILE
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.store.storage.files import sha256_file, sha256_json

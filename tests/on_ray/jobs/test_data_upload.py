@@ -9,7 +9,7 @@ from lmray.config import dump
 from lmray.data.readers.sources import open_source
 from lmray.errors import ConfigError, DataError
 from lmray.job import load
-from lmray.launcher.input_files import list_source_files, list_uploaded_inputs
+from lmray.job.local_files import list_source_files, list_uploaded_inputs
 from lmray.on_ray.jobs import data_upload
 from lmray.on_ray.jobs.data_upload import copy_uploads, plan_upload
 from lmray.on_ray.jobs.submission import submission_stem

@@ -17,7 +17,7 @@ from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError, RemoteError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.job import PipelineJob, SynthesizeJob
-from lmray.launcher.input_files import list_secret_files
+from lmray.job.local_files import list_secret_files
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
