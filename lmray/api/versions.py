@@ -8,6 +8,7 @@ import re
 import shlex
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 
 OPTION = re.compile(r"--(data|tasks|mapping|model|max-examples|max-new-tokens|engine|gpus|trust-remote-code)")
 """The options of `lmray evaluate` that its hints name, and that are arguments of `compare`."""
+MAX_CONCURRENT_ARTIFACTS = 4
+"""Artifacts that are listed at once. Each of them reads its versions concurrently."""
 logger = get_logger(__name__)
 
 
@@ -304,8 +307,9 @@ def summarize_versions(registry: Artifacts, name: str | None) -> list[dict[str, 
         check_name(registry, name)
 
     endpoints = find_endpoints(registry.store)
-    entries = []
-    for artifact in registry.names() if name is None else [name]:
+
+    def summarize_artifact(artifact: str) -> list[dict[str, Any]]:
+        entries = []
         stages = registry.stages(artifact)
         versions = registry.versions(artifact)
         scores = find_main_scores(registry.store, versions)
@@ -315,7 +319,11 @@ def summarize_versions(registry: Artifacts, name: str | None) -> list[dict[str, 
             entry["score"] = asdict(score) if score else None
             entry["endpoints"] = None if endpoints is None else endpoints.get(version.ref, [])
             entries.append(entry)
-    return entries
+        return entries
+
+    names = registry.names() if name is None else [name]
+    with ThreadPoolExecutor(MAX_CONCURRENT_ARTIFACTS) as pool:
+        return [entry for entries in pool.map(summarize_artifact, names) for entry in entries]
 
 
 def summarize_version(version: Artifact, stages: Mapping[str, str]) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from lmray.store.runs.storage import make_run_storage
 from lmray.store.runs.written import list_copies, warn_of_kept
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import WRITER_LOCK, is_locked
-from lmray.store.storage.store import MAX_CONCURRENT_READS, Store, read_all
+from lmray.store.storage.store import MAX_CONCURRENT_READS, KeyListing, Store, read_all
 
 RUNS_FOLDER = "runs"
 LOCKS = (".lock", WRITER_LOCK)
@@ -56,25 +56,53 @@ class RunSummary:
 
 def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSummary]:
     """Summaries of all runs, or of `names`, ordered by their last write."""
-    wants_all = names is None
-    names = list_run_names(store) if names is None else names
+    if names is None:
+        return list_newest_runs(store, limit=None)[0]
     folder = RUNS_FOLDER if len(names) != 1 else f"{RUNS_FOLDER}/{names[0]}"
-    listing = store.snapshot(folder)  # a bucket's listing has every size and time, which saves requests for each run
-    stamps = {key: stamp for key in listing.list(folder) if (stamp := listing.stamp(key))}
-    files = (*SUMMARY_FILES, OWNER_FILE)
-    documents = read_all(store, [key for name in names for key in _keys(name, *files) if key in stamps])
-    unfinished = [name for name in names if f"{RUNS_FOLDER}/{name}/{RunFolder.RESULT}" not in documents]
-    logs = [key for name in unfinished for key in _keys(name, RunFolder.EVENTS) if key in stamps]
-    with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
-        contents = pool.map(lambda key: read_event_log(store, key.rpartition("/")[0]), logs)
-        documents.update(zip(logs, contents, strict=True))
+    stamps = _list_stamps_by_run(store.snapshot(folder), folder)
+    return _summarize_all(store, {name: stamps.get(name, {}) for name in names})
 
-    stamps_by_run = defaultdict[str, dict[str, _Stamp]](dict)
-    for key, stamp in stamps.items():
-        stamps_by_run[key.split("/")[1]][key] = stamp
-    if wants_all:
-        names = [name for name in names if not _is_foreign(stamps_by_run[name])]
-    return sorted((_summarize(store, name, stamps_by_run[name], documents) for name in names), key=lambda run: run.time)
+
+def list_newest_runs(store: Store, *, limit: int | None) -> tuple[list[RunSummary], int]:
+    """Returns the summaries of the `limit` runs that were written last, in that order, and the number of older runs.
+    No file of an older run is read."""
+    listing = store.snapshot(RUNS_FOLDER)  # a bucket's listing has every size and time, which saves requests
+    stamps = _list_stamps_by_run(listing, RUNS_FOLDER)
+    names = [name for name in listing.folders(RUNS_FOLDER) if not name.startswith(".")]
+    names = [name for name in names if not _is_foreign(stamps.get(name, {}))]
+    names.sort(key=lambda name: _get_last_write(name, stamps.get(name, {})))
+
+    num_older = 0 if limit is None else max(len(names) - limit, 0)
+    return _summarize_all(store, {name: stamps.get(name, {}) for name in names[num_older:]}), num_older
+
+
+def _list_stamps_by_run(listing: KeyListing, folder: str) -> dict[str, dict[str, _Stamp]]:
+    stamps = defaultdict[str, dict[str, _Stamp]](dict)
+    for key in listing.list(folder):
+        if stamp := listing.stamp(key):
+            stamps[key.split("/")[1]][key] = stamp
+    return stamps
+
+
+def _get_last_write(name: str, stamps: Mapping[str, _Stamp]) -> float:
+    log = f"{RUNS_FOLDER}/{name}/{RunFolder.EVENTS}"
+    written_last = [*_keys(name, RunFolder.RESULT, RunFolder.JOB), *select_segments(log, stamps)[-1:]]
+    return max((int(stamps[key][0]) / 1e9 for key in written_last if key in stamps), default=0.0)
+
+
+def _summarize_all(store: Store, stamps: Mapping[str, Mapping[str, _Stamp]]) -> list[RunSummary]:
+    """Summarizes the runs in `stamps`, which has the stamp of each of their files. The last written comes last."""
+
+    def read(name: str) -> RunSummary:
+        keys = [key for key in _keys(name, *SUMMARY_FILES, OWNER_FILE) if key in stamps[name]]
+        documents = {key: content for key in keys if (content := store.get(key)) is not None}
+        result, log = _keys(name, RunFolder.RESULT, RunFolder.EVENTS)
+        if result not in documents and log in stamps[name]:
+            documents[log] = read_event_log(store, f"{RUNS_FOLDER}/{name}")
+        return _summarize(store, name, stamps[name], documents)
+
+    with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
+        return sorted(pool.map(read, stamps), key=lambda run: run.time)
 
 
 def _is_foreign(keys: Collection[str]) -> bool:
@@ -149,7 +177,6 @@ def _summarize(store: Store, name: str, stamps: Mapping[str, _Stamp], documents:
     else:
         state = "failed" if diverged else "unfinished"
     step = metrics.get("train.steps", event.get("step"))
-    written_last = [*_keys(name, RunFolder.RESULT, RunFolder.JOB), *select_segments(log, stamps)[-1:]]
     return RunSummary(
         name=name,
         kind=job.get("kind", ""),
@@ -157,7 +184,7 @@ def _summarize(store: Store, name: str, stamps: Mapping[str, _Stamp], documents:
         step=None if step is None else int(step),
         loss=metrics.get("train.loss"),
         num_bytes=sum(int(stamp[-1]) for stamp in stamps.values()),
-        time=max((int(stamps[key][0]) / 1e9 for key in written_last if key in stamps), default=0.0),
+        time=_get_last_write(name, stamps),
         artifact=result.get("artifact"),
         metrics=metrics,
         owner=decode_owner(documents.get(f"{RUNS_FOLDER}/{name}/{OWNER_FILE}", b"")),
