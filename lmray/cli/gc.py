@@ -27,6 +27,7 @@ LABELS = {
     "jobs": "job record(s) with files and logs",
     "inputs": "uploaded input(s)",
     "snapshots": "data snapshot(s)",
+    "checkpoints": "checkpoint(s) of finished runs",
     "submissions": "finished submission(s) of Ray",
     "leftovers": "leftover(s) of interrupted commands",
     "cache_entries": "cache entries",
@@ -47,9 +48,10 @@ def gc(
     # What the client's user has agreed to: a later run on the cluster takes nothing that has come of age since.
     before: Annotated[float | None, typer.Option(hidden=True)] = None,
 ) -> None:
-    """Show what fills the store and the cache; remove old job records, logs, submissions and unused cache entries.
+    """Show what fills the store and the cache; remove old job records, logs, checkpoints and cache entries.
 
-    Asks first. Runs, artifacts, keys and the audit log are never removed, nor what a job or an endpoint needs."""
+    Asks first. Of runs, only the checkpoints of finished ones are removed.
+    Artifacts, keys and the audit log are never removed, nor what a job or an endpoint needs."""
     if not (math.isfinite(older_than) and older_than >= 0):
         raise ConfigError("--older-than", f"is {older_than:g}", allowed="a number of days, 0 or more")
 

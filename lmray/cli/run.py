@@ -7,6 +7,7 @@ import logging
 import os
 import shutil
 import sys
+import tempfile
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -55,6 +56,11 @@ if TYPE_CHECKING:
     from lmray.on_ray.jobs.queue import Submission
 
 ConfigArgument = Annotated[str, typer.Argument(metavar="CONFIG", help="A job file.")]
+JobArgument = Annotated[
+    str,
+    typer.Argument(metavar="CONFIG", help="A job file; or artifact:NAME@VERSION, to train that version again."),
+]
+VERSION_PREFIX = "artifact:"
 RestartOption = Annotated[bool, typer.Option("--restart", help="Start from scratch and archive the earlier run.")]
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Set by Ray in the entrypoint of a submission."""
@@ -65,11 +71,13 @@ COLORS = {"good": "green", "warn": "yellow", "bad": "red"}
 
 
 def run(
-    config: ConfigArgument,
+    config: JobArgument,
     overrides: Overrides = None,
     restart: RestartOption = False,
     as_json: AsJson = False,
     yes: Yes = False,
+    # What `lmray submit artifact:...` has sent along: the inputs that the version was made from.
+    expected: Annotated[Path | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Run a job to completion: on the cluster at RAY_ADDRESS, else on this machine.
 
@@ -77,7 +85,32 @@ def run(
     current = _find_submission()
     overrides = overrides or []
     command = make_run_command(config, overrides, current, restart=restart)
-    arguments = (config, tuple(overrides), restart, as_json, command)
+    start = partial(_start, overrides, current, command, restart=restart, as_json=as_json, yes=yes)
+    if not config.startswith(VERSION_PREFIX):
+        start(config=config, expected=expected)
+        return
+
+    from lmray.launcher import remake
+
+    fetched = remake.fetch_recipe(config, remake.find_storage(overrides))
+    with tempfile.TemporaryDirectory() as scratch:
+        job_file = remake.write_job_file(fetched, overrides, Path(scratch))
+        start(config=str(job_file), expected=job_file.with_name(remake.EXPECTED_FILE))
+
+
+def _start(
+    overrides: list[str],
+    current: Submission | None,
+    command: CommandLine | None,
+    *,
+    config: str,
+    expected: Path | None,
+    restart: bool,
+    as_json: bool,
+    yes: bool,
+) -> None:
+    """Runs the job file `config`: in its turn if it is the `current` submission, and else at once."""
+    arguments = (config, tuple(overrides), restart, as_json, command, expected)
     if current is None:
         tree = _read_job_tree(config, overrides)
         note_local_work(tree.get("storage"))
@@ -99,14 +132,23 @@ def run(
 
 
 def run_job_file(
-    config: str, overrides: Sequence[str], restart: bool, as_json: bool, command: CommandLine | None = None
+    config: str,
+    overrides: Sequence[str],
+    restart: bool,
+    as_json: bool,
+    command: CommandLine | None = None,
+    expected: Path | None = None,
 ) -> NoReturn:
-    """What the driver of `lmray run` does."""
+    """What the driver of `lmray run` does. `expected` is given for the job of a version's recipe."""
     from lmray.job import load
 
     read_job = partial(load, config, *overrides)
     with clean_stdout(as_json):
         job = read_job()
+        if expected is not None:
+            from lmray.launcher.remake import match_expected
+
+            job = match_expected(job, expected)
         with suggest_choices(job, command):
             result = run_to_completion(job, reload_job=read_job, restart=restart)
 

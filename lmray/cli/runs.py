@@ -11,32 +11,42 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from lmray.api.runner.downloads import DOWNLOAD, FETCH_RECIPE, suggest_direct_access
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import CLIENT, AsJson, Yes, confirm_removal, emit, format_table, print_stderr
 from lmray.cli.owners import CONFIRM_RESTART, confirm_archiving
 from lmray.cli.run import find_store_access, format_for_terminal
 from lmray.cli.targets import print_store
 from lmray.common.units import human_bytes
-from lmray.errors import ArtifactError, CapacityError
+from lmray.errors import ArtifactError, CapacityError, ConfigError
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from lmray.launcher.summary import StoreAccess, Summary
     from lmray.store.runs.listing import RunSummary
     from lmray.store.storage.store import Store
 
 app = typer.Typer(help="List, show, download and remove the runs of a store.", no_args_is_help=True)
 MAX_LISTED = 20
+MAX_RUNS = 200
 COLUMNS = ("name", "kind", "state", "step", "loss", "size", "when", "owner")
 
 
 @app.command("list")
-def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
-    """List all runs, most recently updated last."""
-    from lmray.store.runs.listing import list_runs
+def list_(
+    store: StoreOption = None,
+    everything: Annotated[bool, typer.Option("--all", help=f"Not only the latest {MAX_RUNS}.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """List the latest runs, most recently updated last."""
+    from lmray.store.runs.listing import list_newest_runs
     from lmray.store.storage.store import open_store
 
-    runs = list_runs(open_store(store))
-    rows = [[_format_cells(run)[key] for key in COLUMNS] for run in runs]
+    runs, num_older = list_newest_runs(open_store(store), limit=None if everything else MAX_RUNS)
+    if num_older:
+        print_stderr(f"note: --all also lists the store's {num_older:,} older run(s)")
+    rows = [[cells[key] for key in COLUMNS] for cells in map(_format_cells, runs)]
     text = format_table(COLUMNS, rows) if runs else "no runs yet"
     if not runs:
         print_store(store)
@@ -132,7 +142,6 @@ def download(
     """Copy files of a run to this machine; from a cluster, up to 8 GiB at once.
 
     best.yaml or job.yaml comes with its uploaded data and plug-ins, so that it runs again."""
-    from lmray.api.runner.downloads import DOWNLOAD, suggest_direct_access
     from lmray.launcher import run_download
     from lmray.store.metrics.display import display_progress
     from lmray.store.storage.parcel import stage_files
@@ -180,6 +189,9 @@ def remove(
     yes: Yes = False,
     store: StoreOption = None,
     as_json: AsJson = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --yes: also remove a run whose version holds a stage.")
+    ] = False,
 ) -> None:
     """Remove runs and their checkpoints, but not their artifacts. Shows the space it frees and asks first."""
     from lmray.launcher.removal.reader import StoreReader, explain_read_errors
@@ -197,8 +209,11 @@ def remove(
         raise CapacityError(f"run `{running[0]}`", "is running", hint=hint)
     names = [run.name for run in selected]
     reader = StoreReader(opened)
-    known_jobs = {job.id for job in References(reader).jobs}
+    references = References(reader)
+    known_jobs = {job.id for job in references.jobs}
     check_runs_unneeded(reader, names)
+    stages = {run.name: references.list_stages_made_by(run.name) for run in selected if run.state != "removing"}
+    warning = _warn_of_stages(stages, is_unasked=yes and not force)
     with explain_read_errors(opened):
         kept = {name: list_kept_files(opened, name) for name in names}
 
@@ -218,11 +233,28 @@ def remove(
             )
             sizes = opened.sizes(f"runs/{run.name}")
             total -= sum(sizes.get(f"runs/{run.name}/{path}", 0) for path in paths)
-    confirm_removal(f"Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
+    confirm_removal(f"{warning}Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
 
     remove_runs(reader, names, known_jobs=known_jobs)
     value = {"removed": names, "bytes": total, "kept": {name: paths for name, paths in kept.items() if paths}}
     emit(value, f"removed {', '.join(names)}, freed {human_bytes(total)}", as_json=as_json)
+
+
+def _warn_of_stages(stages: Mapping[str, Sequence[str]], *, is_unasked: bool) -> str:
+    """Returns the sentences that go before the question, for the runs whose versions hold `stages`.
+
+    Raises ArtifactError for such a run if nobody would see the question.
+    """
+    warning = ""
+    for run, held in stages.items():
+        if not held:
+            continue
+        found = f"made {' and '.join(held)}, and has the report and the answers that `lmray endpoints check` needs"
+        if is_unasked:
+            hint = "`lmray gc --older-than 0` frees its checkpoints; to remove all of it, add `--force`"
+            raise ArtifactError(f"run `{run}`", found, hint=hint)
+        warning += f"Run `{run}` {found}. "
+    return warning
 
 
 def _select_for_removal(store: Store, names: list[str]) -> list[RunSummary]:
@@ -251,6 +283,17 @@ def _select_for_removal(store: Store, names: list[str]) -> list[RunSummary]:
 def confirm_restart(runs: list[str], restart: bool = False, store: StoreOption = None) -> None:
     """Ask if one of the runs is a colleague's. It changes nothing."""
     confirm_archiving(runs, store, restart=restart)
+
+
+@app.command(FETCH_RECIPE, hidden=True)
+def fetch_recipe(reference: str, store: StoreOption = None) -> None:
+    """Send the recipe of a version, with its uploaded data, to `lmray submit artifact:NAME@VERSION`."""
+    from lmray.launcher import remake
+
+    to_client = DOWNLOAD.get()
+    if to_client is None:
+        raise ConfigError(f"lmray runs {FETCH_RECIPE}", "is only for lmray itself", hint=f"lmray submit {reference}")
+    remake.fetch_recipe(reference, store, to_client.folder)
 
 
 def _to_json(run: RunSummary) -> dict[str, Any]:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import sys
+import tempfile
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
@@ -13,14 +15,17 @@ import typer
 from lmray.cli.output import Address, AsJson, Overrides, Yes, can_ask, emit, emit_error, print_stderr
 from lmray.cli.owners import confirm_restart_on_cluster
 from lmray.cli.retraining import make_submit_command
-from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, print_summary
+from lmray.cli.run import VERSION_PREFIX, JobArgument, RestartOption, print_result_and_exit, print_summary
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.command_line import RAISES_VARIABLE, submit_as
 from lmray.result_details import Details
 from lmray.store.storage.target import Need, find_target, get_named_cluster
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from lmray.context import Result
+    from lmray.job import Job
     from lmray.launcher.summary import StoreAccess
     from lmray.on_ray.jobs.submission import Run
 
@@ -29,7 +34,7 @@ RESULT_START = '{"status": "'
 
 
 def submit(
-    config: ConfigArgument,
+    config: JobArgument,
     overrides: Overrides = None,
     address: Address = None,
     wait: Annotated[bool, typer.Option("--wait", help="Wait until it ends and print the result.")] = False,
@@ -45,30 +50,30 @@ def submit(
     yes: Yes = False,
 ) -> None:
     """Submit a job to a cluster through the Ray Jobs API. A job that is already running is not started twice."""
-    from lmray.config import dump
     from lmray.job import load
 
-    job = load(config, *(overrides or ()))
-    from lmray.on_ray.jobs.cluster_version import warn_of_other_version
-    from lmray.on_ray.jobs.submission import submit as submit_job
-
+    overrides = overrides or []
     options: dict[str, Any] = {"restart": True} if restart else {}
     options |= {} if retries is None else {"retries": retries}
     if upload:
         options["upload"] = True
-    if "://" in (job.storage or ""):
-        needs = f"the cluster needs credentials for {job.storage} in its own environment"
-        print_stderr(f"note: {needs}; none are sent from here")
-    if can_ask() and not yes:
-        confirm_restart_on_cluster(dump(job), address, restart=restart)
 
     flags = {"--upload": upload, "--restart": restart, "--wait": wait, "--follow": follow}
     typed = [flag for flag, is_set in flags.items() if is_set]
     if retries is not None:
         typed.append(f"--retries={retries}")
-    command = make_submit_command(config, overrides or (), address, typed)
-    with submit_as(command):
-        run = submit_job(job, address=address, **options)
+    command = make_submit_command(config, overrides, address, typed)
+
+    with tempfile.TemporaryDirectory() as scratch, submit_as(command):
+        if config.startswith(VERSION_PREFIX):
+            job_file, options["expected"] = _fetch_job_of_version(config, overrides, address, Path(scratch))
+            job = load(job_file, *overrides)
+        else:
+            job = load(config, *overrides)
+        run = _confirm_and_submit(job, address, options, yes=yes)
+
+    from lmray.on_ray.jobs.cluster_version import warn_of_other_version
+
     print_submitted(run, address)
     warn_of_other_version(run.client)
     if follow:
@@ -77,6 +82,34 @@ def submit(
         access = replace(find_cluster_access(address, job.storage), command=command)
         print_result_and_exit(run.result(), as_json=as_json, access=access)
     emit({"id": run.id, "status": run.status()}, run.id, as_json=as_json)
+
+
+def _fetch_job_of_version(
+    reference: str, overrides: Sequence[str], address: str | None, scratch: Path
+) -> tuple[Path, Path]:
+    """Writes the job file of a version's recipe, and the file of its expected inputs, below `scratch`."""
+    from lmray.api.runner.downloads import download_recipe
+    from lmray.launcher import remake
+
+    folder = scratch / "recipe"
+    storage = remake.find_storage(overrides)
+    if address is None:  # this machine's Ray has this machine's store
+        remake.fetch_recipe(reference, storage, folder)
+    else:
+        download_recipe(reference, folder, address=address, store=storage)
+    return remake.write_job_file(folder, overrides, folder), folder / remake.EXPECTED_FILE
+
+
+def _confirm_and_submit(job: Job, address: str | None, options: Mapping[str, Any], *, yes: bool) -> Run:
+    from lmray.config import dump
+    from lmray.on_ray.jobs.submission import submit as submit_job
+
+    if "://" in (job.storage or ""):
+        needs = f"the cluster needs credentials for {job.storage} in its own environment"
+        print_stderr(f"note: {needs}; none are sent from here")
+    if can_ask() and not yes:
+        confirm_restart_on_cluster(dump(job), address, restart="restart" in options)
+    return submit_job(job, address=address, **options)
 
 
 def print_submitted(run: Run, address: str | None) -> None:

@@ -1,4 +1,4 @@
-"""What `lmray artifacts show` says of a version: first where it stands and whether it is fit, then the details."""
+"""What `lmray artifacts show` says of a version: where it stands and what made it, whether it is fit, then details."""
 
 from __future__ import annotations
 
@@ -9,8 +9,12 @@ from typing import Any
 
 from lmray.api.versions import format_minute
 from lmray.cli.output import format_table
+from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes
+from lmray.config.tree import get_value
+from lmray.config.writer import to_inline_yaml
+from lmray.errors import ArtifactError
 from lmray.evaluate.baseline_report import describe_outcome
 from lmray.evaluate.metric_table import format_metric, format_name, select_table_metrics
 from lmray.models.chat import DECISION_FILE
@@ -19,10 +23,17 @@ from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores
 from lmray.store.artifacts.overview import choose_main_score, find_endpoints, list_validation_scores
 from lmray.store.artifacts.stages import StageEntries
 from lmray.store.artifacts.verdicts import Verdict, read_verdicts
+from lmray.store.artifacts.version_recipe import VersionRecipe, read_recipe
 from lmray.store.audit.owners import format_owner
+from lmray.store.upgrade.jobs import WRITTEN_KEY
 
 MAX_ENTRIES = 10
 """How many of the latest evaluations and stage changes are shown. An endpoint may add an evaluation every hour."""
+MAX_WIDTH = 120
+SHOWN_COMPONENTS = ("method", "adapter", "job.method", "job.adapter", "aggregator")
+SHOWN_SETTINGS = ("method.", "adapter.", "train.", "data.max_length", "model.quantization", "rounds", "local_steps")
+"""Of the keys that the user or the plan has set, those that are shown. `--json` has the whole job."""
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -39,6 +50,7 @@ class VersionFacts:
     history: StageEntries
     evaluations: Sequence[Evaluation]
     verdicts: Sequence[Verdict]
+    recipe: VersionRecipe | None
 
     def to_json(self) -> dict[str, Any]:
         value = asdict(self.version)
@@ -53,6 +65,8 @@ class VersionFacts:
             value["evaluations"] = [asdict(evaluation) for evaluation in self.evaluations]
         if self.verdicts:
             value["verdicts"] = [asdict(verdict) for verdict in self.verdicts]
+        if self.recipe is not None:
+            value["recipe"] = self.recipe.to_json()
         return value
 
 
@@ -67,12 +81,21 @@ def read_version_facts(registry: Artifacts, version: Artifact) -> VersionFacts:
         history=registry.stage_history(version.name),
         evaluations=[evaluation for evaluation in evaluations if evaluation.version == version.ref],
         verdicts=read_verdicts(registry.store, version),
+        recipe=_read_recipe_or_warn(registry, version),
     )
+
+
+def _read_recipe_or_warn(registry: Artifacts, version: Artifact) -> VersionRecipe | None:
+    try:
+        return read_recipe(registry.store, version)
+    except (ArtifactError, PermissionError) as error:
+        logger.warning("the recipe is left out: %s", error)
+        return None
 
 
 def format_version(registry: Artifacts, facts: VersionFacts) -> str:
     blocks = [
-        "\n".join([_describe_stages(facts), *_list_verdicts(registry, facts)]),
+        "\n".join([_describe_stages(facts), *_list_recipe(facts), *_list_verdicts(registry, facts)]),
         _tabulate_scores(facts.version),
         "\n".join(_list_origin(facts.version)),
         _tabulate_evaluations(facts.evaluations),
@@ -95,6 +118,44 @@ def _describe_stages(facts: VersionFacts) -> str:
     if production is not None and production != version.id:
         text += f"; production is {version.name}@{production[:12]}"
     return text
+
+
+def _list_recipe(facts: VersionFacts) -> list[str]:
+    """What made the version, and the command that makes it again."""
+    recipe = facts.recipe
+    if recipe is None:
+        return []
+
+    made = f"job `{recipe.job.get('name')}` of kind {recipe.job.get('kind')}"
+    made += f", at git commit {recipe.commit}" if recipe.commit else ", without a git commit"
+    lines = [_label("made by", made)]
+    for key, recorded in recipe.inputs.items():
+        lines.append(_label("input", f"{recorded.source} ({key}), digest {recorded.digest[:12] or 'unknown'}"))
+
+    settings = []
+    for key in recipe.job.get(WRITTEN_KEY, ()):
+        value = get_value(recipe.job, key.split("."))
+        is_shown = key.removeprefix("job.").startswith(SHOWN_SETTINGS) and key not in recipe.inputs
+        if is_shown and value not in (None, [], {}):
+            settings.append(f"{key}={to_inline_yaml(value)}")
+    components = []
+    for key in SHOWN_COMPONENTS:
+        if name := get_value(recipe.job, [*key.split("."), "name"]):
+            components.append(f"{key}={name}")
+    lines += _wrap("settings", [*components, *sorted(settings)], separator=" ")
+    lines += _wrap("libraries", [f"{name} {version}" for name, version in recipe.libraries.items()], separator=", ")
+    return [*lines, _label("again", f"lmray run artifact:{facts.version.ref}")]
+
+
+def _wrap(label: str, parts: Sequence[str], *, separator: str) -> list[str]:
+    """Labeled lines with `parts`, none of which is split."""
+    lines: list[str] = []
+    for part in parts:
+        if lines and len(lines[-1]) + len(separator) + len(part) <= MAX_WIDTH:
+            lines[-1] += separator + part
+        else:
+            lines.append(_label("" if lines else label, part))
+    return lines
 
 
 def _list_verdicts(registry: Artifacts, facts: VersionFacts) -> list[str]:

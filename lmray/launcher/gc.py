@@ -13,6 +13,7 @@ from lmray.launcher import job_files, records
 from lmray.launcher.records import get_record_key, get_record_name, read_records
 from lmray.launcher.resumption import SUBMITTED_ID, ResumeKey, find_successor, get_work
 from lmray.launcher.state import JobRecord
+from lmray.store.artifacts.version_recipe import RECIPE_PATTERN
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import RUNS_FOLDER
 from lmray.store.storage.files import TEMPORARY_NAME
@@ -23,8 +24,8 @@ KEYS_PER_REMOVAL = 500
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _INPUT_KEY = re.compile(rf"{job_files.INPUTS_FOLDER}/[0-9a-f]{{2}}/[0-9a-f]{{64}}")
 _JOB_FOLDER = re.compile(rf"{job_files.FOLDER}/\d{{8}}T\d{{12}}-[^/]*")
-_JOB_NAMES = (job_files.JOB_FILE, RunFolder.JOB, "best.yaml")
-"""The files that hold a stored job."""
+_JOB_NAMES = (job_files.JOB_FILE, RunFolder.JOB, "best.yaml", RECIPE_PATTERN)
+"""The patterns of the files that hold a stored job."""
 _JOB_FILES = (job_files.JOB_FILE, job_files.MANIFEST_FILE, job_files.LOG_FILE)
 
 
@@ -110,6 +111,7 @@ def plan_job_removal(
     before: float,
     in_use: Collection[str],
     stored: Sequence[JobRecord] | None = None,
+    needed_uploads: Collection[str] = (),
 ) -> JobGarbage:
     """Chooses the job records, job files and uploaded inputs to remove. Removes nothing yet.
 
@@ -119,6 +121,7 @@ def plan_job_removal(
         before: Only jobs and files older than this time are chosen, in seconds since the epoch.
         in_use: Further jobs to keep, each given by its id, its name or its `TIME-ID`.
         stored: All records of the store, if the caller has read them already.
+        needed_uploads: The SHA-256 of further uploaded inputs to keep.
     """
     record_keys = sorted(key for key in sizes if key.startswith(f"{records.FOLDER}/"))
     if stored is None:
@@ -137,7 +140,7 @@ def plan_job_removal(
         if name in chosen_names or (name not in recorded and all(_is_older(store, key, before) for key in keys)):
             files |= {key: sizes[key] for key in keys}
 
-    inputs = [key for key in sizes if _INPUT_KEY.fullmatch(key)]
+    inputs = [key for key in sizes if _is_unneeded_upload(key, needed_uploads)]
     remaining = [key for key in sizes if key not in files]
     unreferenced = [*_drop_referenced(store, inputs, remaining), *list_unused_urls(store, remaining, _JOB_NAMES)]
     return JobGarbage(
@@ -148,7 +151,9 @@ def plan_job_removal(
     )
 
 
-def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = ()) -> JobGarbage:
+def remove_jobs(
+    store: Store, garbage: JobGarbage, *, in_use: Collection[str] = (), needed_uploads: Collection[str] = ()
+) -> JobGarbage:
     """Removes the planned records and files, except for the jobs and inputs that have come into use since the plan.
 
     If the process is killed midway, it leaves files without a record. The next `lmray gc` removes those files.
@@ -157,6 +162,7 @@ def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = 
         store: The store that holds the jobs.
         garbage: The plan from `plan_job_removal`.
         in_use: The `TIME-ID` of each job that is needed now.
+        needed_uploads: The SHA-256 of each uploaded input that a version needs now.
 
     Returns:
         The part of `garbage` that was removed.
@@ -185,10 +191,11 @@ def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = 
         store.remove(f"{job_files.FOLDER}/{name}/")
 
     # Read the manifests again: a job that has begun meanwhile relies on the inputs that it found in the store.
-    uploads = [key for key in garbage.inputs if _INPUT_KEY.fullmatch(key)]
+    uploads = [key for key in garbage.inputs if _is_unneeded_upload(key, needed_uploads)]
     inputs = _drop_referenced(store, uploads, store.list(job_files.FOLDER))
-    if urls := garbage.inputs.keys() - set(uploads):
-        inputs += list_unused_urls(store, [*urls, *store.list(job_files.FOLDER), *store.list(RUNS_FOLDER)], _JOB_NAMES)
+    if urls := [key for key in garbage.inputs if not _INPUT_KEY.fullmatch(key)]:
+        holders = [key for folder in (job_files.FOLDER, RUNS_FOLDER, "artifacts") for key in store.list(folder)]
+        inputs += list_unused_urls(store, [*urls, *holders], _JOB_NAMES)
     _remove_keys(store, inputs)
     return JobGarbage(removed, files, {key: garbage.inputs[key] for key in inputs}, garbage.kept)
 
@@ -221,6 +228,10 @@ def _get_owner(key: str) -> str:
     """Returns the `TIME-ID` of the job that owns `key`, which is the key of a job record or of a job's file."""
     folder, name = key.split("/")[:2]
     return name.removesuffix(".json") if folder == records.FOLDER else name
+
+
+def _is_unneeded_upload(key: str, needed: Collection[str]) -> bool:
+    return _INPUT_KEY.fullmatch(key) is not None and key.rpartition("/")[2] not in needed
 
 
 def _drop_referenced(store: Store, inputs: Collection[str], keys: Iterable[str]) -> list[str]:

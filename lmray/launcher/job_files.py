@@ -60,8 +60,8 @@ def save_job_files(store: Store, record: JobRecord, job_files: JobFiles) -> None
     store.put(f"{prefix}/{MANIFEST_FILE}", to_json(with_format(manifest)).encode())
 
     def save(digest: str, content: Path | bytes) -> None:
-        if store.stamp(_get_input_key(digest)) is None:
-            store.put(_get_input_key(digest), content)
+        if store.stamp(get_input_key(digest)) is None:
+            store.put(get_input_key(digest), content)
 
     contents = {digests[place]: content for place, content in job_files.files.items()}
     with ThreadPoolExecutor(MAX_CONCURRENT_COPIES) as pool:
@@ -92,7 +92,7 @@ def restore_job_files(store: Store, record: JobRecord, target: Path) -> JobFiles
     def restore(place: str, digest: str) -> Path:
         path = target / place
         is_inside = path.resolve().is_relative_to(target.resolve())
-        if not (is_inside and store.fetch(_get_input_key(digest), path) and sha256_file(path) == digest):
+        if not (is_inside and store.fetch(get_input_key(digest), path) and sha256_file(path) == digest):
             raise ArtifactError(f"job `{record.id}`", f"its file `{place}` is missing or damaged", hint=hint)
         return path
 
@@ -109,7 +109,7 @@ def list_input_keys(store: Store, record: JobRecord) -> list[str]:
     manifest = _read_manifest(store, record)
     if manifest is None:
         return []
-    return sorted({_get_input_key(digest) for digest in manifest["files"].values()})
+    return sorted({get_input_key(digest) for digest in manifest["files"].values()})
 
 
 def find_inputs(store: Store, record: JobRecord) -> dict[str, str]:
@@ -118,7 +118,7 @@ def find_inputs(store: Store, record: JobRecord) -> dict[str, str]:
     if manifest is None:
         return {}
     start = f"{manifest['folder']}/"
-    return {place.removeprefix(start): _get_input_key(digest) for place, digest in manifest["files"].items()}
+    return {place.removeprefix(start): get_input_key(digest) for place, digest in manifest["files"].items()}
 
 
 def _read_manifest(store: Store, record: JobRecord) -> dict[str, Any] | None:
@@ -132,7 +132,7 @@ def _read_manifest(store: Store, record: JobRecord) -> dict[str, Any] | None:
         return None
 
 
-def _get_input_key(digest: str) -> str:
+def get_input_key(digest: str) -> str:
     return f"{INPUTS_FOLDER}/{digest[:2]}/{digest}"
 
 

@@ -22,6 +22,7 @@ from lmray.scheduling.resources.hardware import is_out_of_memory
 from lmray.store.artifacts.artifact import Artifact, Artifacts, BucketFolder
 from lmray.store.artifacts.failed_checks import record_failed_check
 from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE, get_fingerprints_key
+from lmray.store.artifacts.version_recipe import RECIPE_FILE
 from lmray.store.metrics.names import QUANTIZED_PREFIX, rename_scores
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.store.storage.files import folder_digests
@@ -50,8 +51,8 @@ class Candidate:
     """The coarsest quantization by which `output.quantize` has made it differ from what was trained."""
     has_quantized_scores: bool = False
     """Whether it was too large to be evaluated as saved, so that its run's scores are those on a quantized base."""
-    fingerprints: Path | None = None
-    """The fingerprints of its training rows. The file may be missing, as in a federation."""
+    run_folder: Path | None = None
+    """The folder of its run, with the recipe and the fingerprints of the training rows. Either may be missing."""
 
     @classmethod
     def from_details(cls, details: Mapping[str, Any]) -> Candidate:
@@ -77,7 +78,7 @@ class Candidate:
             probe=probe,
             bits=bits,
             has_quantized_scores=made.has_quantized_scores,
-            fingerprints=folder.with_name(FINGERPRINTS_FILE),
+            run_folder=folder.parent,
         )
 
     def describe(self, *, storage: str | None, trust_remote_code: bool) -> SavedModel:
@@ -188,18 +189,20 @@ def register_model(
         run_key=candidate.run_key,
         metrics=metrics,
         origin=origin,
+        recipe=_read_run_file(artifacts, candidate, RECIPE_FILE),
         link=link,
         is_repeated=is_repeated,
     )
-    if content := _read_fingerprints(artifacts, candidate):
+    if content := _read_run_file(artifacts, candidate, FINGERPRINTS_FILE):
         artifacts.store.put(get_fingerprints_key(version), content)
     return version
 
 
-def _read_fingerprints(artifacts: Artifacts, candidate: Candidate) -> bytes | None:
+def _read_run_file(artifacts: Artifacts, candidate: Candidate, name: str) -> bytes | None:
+    """Reads the file `name` of the run that has made `candidate`. None if there is no such run or file."""
     if isinstance(candidate.folder, BucketFolder):  # this machine may have no copy of the run
         run = candidate.folder.prefix.rpartition("/")[0]
-        return artifacts.store.get(f"{run}/{FINGERPRINTS_FILE}")
-    if candidate.fingerprints is None or not candidate.fingerprints.is_file():
+        return artifacts.store.get(f"{run}/{name}")
+    if candidate.run_folder is None or not (candidate.run_folder / name).is_file():
         return None
-    return candidate.fingerprints.read_bytes()
+    return (candidate.run_folder / name).read_bytes()

@@ -37,6 +37,7 @@ from lmray.job import TrainJob
 from lmray.job.ending import has_sharded_tasks
 from lmray.job.inputs import record_run_inputs
 from lmray.job.stored import write_stored_job
+from lmray.job.version_recipe import write_recipe
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
 from lmray.scheduling.resources.hardware import Machine, limit_onednn_cache
@@ -191,11 +192,12 @@ def train(
     hand_over = partial(_hand_over, job, ctx, on_handover)
 
     # Only rank 0 plans: a plan depends on the machine, and all ranks must run the same one.
-    planned = ctx.broadcast_from_rank0(lambda: _plan_run(job, prepared, ctx, plan, machines))
+    is_site = federated_round is not None
+    planned = ctx.broadcast_from_rank0(lambda: _plan_run(job, prepared, ctx, plan, machines, is_site=is_site))
     if isinstance(planned, Result):  # the run had finished already
         return planned
 
-    record = _check_start(job, planned, prepared, ctx, is_site=federated_round is not None)
+    record = _check_start(job, planned, prepared, ctx, is_site=is_site)
     job = resume_recovery(job, dump_facts(planned.model))
     job = drop_unscorable_tasks(add_quantized_loss(job), has_references=bool(prepared.references))
     planned = _check_kernels(job, planned, prepared, ctx)
@@ -584,7 +586,13 @@ def _make_tracking_callback(job: TrainJob, plan: TrainPlan, ctx: RunContext) -> 
 
 
 def _plan_run(
-    job: TrainJob, prepared: PreparedTraining, ctx: RunContext, plan: TrainPlan | None, machines: Sequence[Machine]
+    job: TrainJob,
+    prepared: PreparedTraining,
+    ctx: RunContext,
+    plan: TrainPlan | None,
+    machines: Sequence[Machine],
+    *,
+    is_site: bool,
 ) -> TrainPlan | Result:
     """Writes the plan for all ranks into the run folder and returns it, or returns the result of a finished run."""
     # This comes first because it refuses a folder that holds another run, whose result must not pass for this one's.
@@ -603,7 +611,7 @@ def _plan_run(
         ctx.retry(f"writing to {ctx.folder}", reopen, hint=get_resume_hint(ctx))
         ctx.flush()  # beside the new plan in a bucket, the old result would pass for this job's result
 
-    write = partial(_init_run_folder, job, final_plan, prepared, ctx.folder)
+    write = partial(_init_run_folder, job, final_plan, prepared, ctx.folder, is_site=is_site)
     ctx.retry(f"writing {ctx.folder}/{RunFolder.PLAN}", write, hint=get_resume_hint(ctx))
     return final_plan
 
@@ -690,7 +698,9 @@ def _reopen_run(job: TrainJob, plan: TrainPlan, folder: Path) -> None:
     set_aside_result(folder)
 
 
-def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, folder: Path) -> None:
+def _init_run_folder(
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, folder: Path, *, is_site: bool
+) -> None:
     (folder / RunFolder.DIVERGED).unlink(missing_ok=True)  # left by an earlier attempt
     if not is_trained(job, folder):  # the record's model is gone, and is saved again from the last checkpoint
         (folder / RunFolder.TRAINED).unlink(missing_ok=True)
@@ -699,6 +709,14 @@ def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining,
     if not has_same_ending_inputs(job, folder):  # the key of a cache has only the paths of a task's files
         clear_result_cache(folder)
     record_run_inputs(job, folder)
+    if not is_site:  # a federation's version has the recipe of the federation
+        facts = {
+            "steps": plan.steps,
+            "train_examples": plan.data.train_examples,
+            "data_digest": plan.data.digest,
+            "machines": list(plan.machines),
+        }
+        write_recipe(job, folder, facts=facts, model_revision=plan.model.revision)
     write_json(folder / RunFolder.PLAN, with_format(plan.to_json()))
     write_json(folder / DATA, with_format(redact_urls(compute_statistics(prepared))))
     if prepared.eval_sequences:

@@ -274,7 +274,7 @@ class StoreHistory(RuleBasedStateMachine):
             self.store.put(f"runs/{run}/model/notes.md", b"the user's own")
             self.foreign.add(f"runs/{run}/model/notes.md")
         with self.failing(fault):
-            runs.remove([run], yes=True, store=self.store.location)
+            runs.remove([run], yes=True, store=self.store.location, force=True)
 
         if set(self.store.list(f"runs/{run}")) - self.foreign:
             assert fault is not None or run in self.list_needed(), "what nobody needs can be removed"

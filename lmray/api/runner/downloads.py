@@ -18,6 +18,8 @@ from lmray.store.storage.scratch import check_new_folder
 
 MAX_DOWNLOAD_BYTES = 8 * 2**30
 """A download passes through the head's disk and its dashboard, which all jobs of the cluster depend on."""
+FETCH_RECIPE = "fetch-recipe"
+"""The hidden command of `lmray runs` that `download_recipe` runs on the cluster."""
 Reply = dict[str, Any]
 logger = get_logger(__name__)
 
@@ -75,6 +77,12 @@ def download_run_files(run: str, paths: Sequence[str], folder: Path, *, address:
     """`lmray runs download`, into this machine's `folder`. Raises an LmrayError."""
     command = ["runs", "download", f"--out={folder}"]
     _download(command, [run, *paths], folder, address=address, store=store)
+    return folder
+
+
+def download_recipe(reference: str, folder: Path, *, address: str, store: str | None = None) -> Path:
+    """Fetches a version's recipe from the cluster's store into this machine's `folder`. Raises an LmrayError."""
+    _download(["runs", FETCH_RECIPE], [reference], folder, address=address, store=store)
     return folder
 
 

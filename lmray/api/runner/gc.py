@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import PurePosixPath
@@ -10,11 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
 from lmray.launcher.gc import JobGarbage, choose_submissions, list_needed, plan_job_removal, remove_jobs
+from lmray.launcher.removal.checkpoints import find_checkpoints, remove_checkpoints
 from lmray.launcher.removal.leftovers import Leftovers, find_leftovers, remove_leftovers
 from lmray.launcher.removal.reader import StoreReader, explain_read_errors
 from lmray.launcher.removal.references import References
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.audit.log import record
+from lmray.store.run_folder import RunFolder
+from lmray.store.runs.layout import CHECKPOINT
 from lmray.store.runs.listing import RUNS_FOLDER, is_running
 from lmray.store.runs.written import RunFiles, warn_of_kept
 from lmray.store.storage import snapshots
@@ -50,6 +54,7 @@ STORE_KINDS = {
     "audit": ("audit log", None),
 }
 """A folder of the store -> the kind of its content, and what removes that."""
+FINISHED_CHECKPOINTS = ("checkpoints of finished runs", GC)
 OTHER = ("other", None)
 logger = get_logger(__name__)
 
@@ -79,10 +84,18 @@ class GarbageCollection:
         active_ids = {id for id, ended in ended_at.items() if ended is None}  # also if a record could not be written
         in_use = needed_jobs | team_ids | active_ids
         with explain_read_errors(store):
-            self._jobs = plan_job_removal(store, self._sizes, before=before, in_use=in_use, stored=references.jobs)
+            self._jobs = plan_job_removal(
+                store,
+                self._sizes,
+                before=before,
+                in_use=in_use,
+                stored=references.jobs,
+                needed_uploads=references.list_needed_uploads(),
+            )
         needed_ids = {job.id for job in self._jobs.kept} | list_watched_submissions(ended_at, self._sizes, team_ids)
         self._submissions = choose_submissions(ended_at, before=before, needed=needed_ids)
         self._snapshots = self._choose_snapshots(references)
+        self._checkpoints = find_checkpoints(store, references, self._sizes, before=before)
 
         needed = team_ids | {job.name for job in list_needed(self._jobs.kept)}
         needed |= {ref.partition("@")[2] for ref in references.served}
@@ -96,7 +109,9 @@ class GarbageCollection:
             "store": {"location": self._store.location, "kinds": _describe_store(self._versions, self._sizes)},
             "caches": [_describe_cache(cache) for cache in self._caches.values()],
             "has_cluster": self._cluster is not None,
-            "garbage": _describe_garbage(self._jobs, self._submissions, entries, self._snapshots, self._leftovers),
+            "garbage": _describe_garbage(
+                self._jobs, self._submissions, entries, self._snapshots, self._checkpoints, self._leftovers
+            ),
         }
 
     def remove(self) -> dict[str, dict[str, int]]:
@@ -108,7 +123,8 @@ class GarbageCollection:
         if unused:
             self._store.remove(*unused)
 
-        jobs = remove_jobs(self._store, self._jobs, in_use=needed_jobs)
+        checkpoints = remove_checkpoints(self._store, references, self._checkpoints, before=self._before)
+        jobs = remove_jobs(self._store, self._jobs, in_use=needed_jobs, needed_uploads=references.list_needed_uploads())
         if self._cluster is None:
             submissions = []
             entries = remove_entries(self._entries[""])
@@ -119,8 +135,8 @@ class GarbageCollection:
             submissions = self._cluster.remove_submissions(ids, before=self._before)
             entries = self._cluster.remove_cache_entries(self._entries)
 
-        removed = _describe_garbage(jobs, submissions, entries, unused, leftovers)
-        if jobs.files or jobs.inputs or submissions or unused:
+        removed = _describe_garbage(jobs, submissions, entries, unused, checkpoints, leftovers)
+        if jobs.files or jobs.inputs or submissions or unused or checkpoints:
             record(self._store, "store.gc", self._store.location, removed=removed)
         return removed
 
@@ -191,6 +207,7 @@ def _describe_garbage(
     submissions: Sequence[str],
     entries: Sequence[CacheEntry],
     snapshot_files: Mapping[str, int],
+    checkpoints: Mapping[str, int],
     leftovers: Leftovers,
 ) -> dict[str, dict[str, int]]:
     garbage = {
@@ -202,6 +219,8 @@ def _describe_garbage(
     if snapshot_files:
         folders = {PurePosixPath(key).parent for key in snapshot_files}
         garbage["snapshots"] = {"count": len(folders), "bytes": sum(snapshot_files.values())}
+    if checkpoints:
+        garbage["checkpoints"] = {"count": len(checkpoints), "bytes": sum(checkpoints.values())}
     if sizes := leftovers.list_sizes():
         garbage["leftovers"] = {"count": len(sizes), "bytes": sum(sizes)}
     return garbage
@@ -215,6 +234,9 @@ def _describe_store(versions: Iterable[Artifact], sizes: Mapping[str, int]) -> l
         kind = STORE_KINDS.get(parts[0], OTHER)
         if parts[0] == "endpoints" and parts[2:3] != ["teams"]:  # an endpoint's own state
             kind = OTHER
+        is_checkpoint = parts[0] == RUNS_FOLDER and len(parts) > 3 and re.fullmatch(CHECKPOINT, parts[2])
+        if is_checkpoint and f"{RUNS_FOLDER}/{parts[1]}/{RunFolder.RESULT}" in sizes:
+            kind = FINISHED_CHECKPOINTS
         totals[kind] += size
         if kind == OTHER:
             items[kind][parts[0]] += size

@@ -16,7 +16,7 @@ from functools import partial
 from lmray.errors import ArtifactError
 from lmray.launcher.removal.reader import StoreReader
 from lmray.launcher.removal.references import MARKED, REMOVED, Reference, References, refuse_if_referenced
-from lmray.store.artifacts.artifact import OBJECTS, Artifact, ArtifactRef, Artifacts, record_key
+from lmray.store.artifacts.artifact import OBJECTS, Artifact, ArtifactRef, Artifacts, get_recipe_key, record_key
 from lmray.store.artifacts.changes import announce_change
 from lmray.store.artifacts.fingerprints import get_fingerprints_key
 from lmray.store.artifacts.gc_guard import removal_lock
@@ -28,7 +28,7 @@ from lmray.store.storage.store import Store
 from lmray.store.upgrade.registry import SIDE_FOLDERS
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_HISTORY_FOLDERS = "|".join(("evaluations", "verdicts", *SIDE_FOLDERS))
+_HISTORY_FOLDERS = "|".join(("evaluations", "recipes", "verdicts", *SIDE_FOLDERS))
 _HISTORY_FILE = re.compile(
     rf"(stages|registrations)\.json|({_HISTORY_FOLDERS})/[^/]+\.json|fingerprints/[^/]+\.bin|(.+/)?\.[^/]+\.json\.lock"
 )
@@ -162,7 +162,7 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
             store.remove(*keys[start : start + 100])
 
         for version in current.versions:
-            store.remove(verdicts_key(version), get_fingerprints_key(version))
+            store.remove(verdicts_key(version), get_fingerprints_key(version), get_recipe_key(version))
             record(store, "artifact.remove", version.ref, actor=registry.actor)
             renew()
 

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Literal
+from typing import Any, Literal
 
 from lmray.errors import ArtifactError
 from lmray.job_kinds import is_endpoint
@@ -26,7 +26,7 @@ from lmray.launcher.gc import list_needed
 from lmray.launcher.removal.reader import Stamp, StoreReader, explain_read_errors
 from lmray.launcher.state import JobRecord
 from lmray.store.artifacts import leases
-from lmray.store.artifacts.artifact import Artifact, decode_version, name_unquantized, record_key
+from lmray.store.artifacts.artifact import Artifact, decode_version, get_recipe_key, name_unquantized, record_key
 from lmray.store.artifacts.registrations import decode_registrations, registrations_key
 from lmray.store.artifacts.stages import STAGES, StageLog, list_earlier_versions
 from lmray.store.run_folder import RunFolder
@@ -160,7 +160,8 @@ class References:
     def list_needed_snapshots(self) -> set[str]:
         """Returns the digests of the data snapshots that must stay.
 
-        A snapshot stays if it is named by a run, by a job that may yet run, or by the job that made a deployed version.
+        A snapshot stays if it is named by a run, by a job that may yet run, or by the recipe or the job of a deployed
+        version.
         """
         keys = [key for key in self._run_stamps if key.rpartition("/")[2] in (RunFolder.JOB, RunFolder.PLAN)]
         contents = self._reader.read_listed(keys)
@@ -169,7 +170,38 @@ class References:
 
         documents: list[object] = [self._reader.parse(key, content) for key, content in contents.items()]
         documents += [document for _, document in self._open_work]
+        documents += self._read_deployed_recipes()
         return {digest for _, text in _list_strings(documents) for digest in find_snapshots(text)}
+
+    def list_needed_uploads(self) -> set[str]:
+        """Returns the SHA-256 of each uploaded file that the recipe of a deployed version names."""
+        return {
+            digest for recipe in self._read_deployed_recipes() for _, digest in _list_strings(recipe.get("uploads"))
+        }
+
+    def _read_deployed_recipes(self) -> list[dict[str, Any]]:
+        keys = [key for key in map(get_recipe_key, self._list_deployed().values()) if key in self._registry_keys]
+        return [self._reader.parse(key, content) for key, content in self._reader.read_listed(keys).items()]
+
+    def list_stages_made_by(self, run: str) -> list[str]:
+        """Returns `NAME@STAGE` of each stage that holds a version which `run`, or one of its trials, has made."""
+        stages = {}
+        for ref, references in self.staged.items():
+            if holders := [reference.holder for reference in references if reference.kind == "stage"]:
+                stages[ref] = holders
+        if not stages:
+            return []
+
+        with explain_read_errors(self._store):
+            keys = [key for key in self._store.list(f"{RUNS_FOLDER}/{run}") if key.endswith(f"/{RunFolder.RESULT}")]
+        made = set[str]()
+        for key, content in self._reader.read(keys).items():
+            result = parse_file(key, content)
+            made.add(str(result.get("artifact")))
+            if "/trials/" in key:  # a trial's result names no version, even if somebody has registered the trial
+                run_keys = _RUN_KEY.findall(content.decode(errors="replace"))
+                made.update(ref for ref in stages if ref in self.versions and self.versions[ref].run_key in run_keys)
+        return sorted(holder for ref in made & stages.keys() for holder in stages[ref])
 
     @cached_property
     def versions(self) -> dict[str, Artifact]:

@@ -81,7 +81,7 @@ def remove_runs(
     store = reader.store
     with ExitStack() as locks:
         for name in names:
-            locks.enter_context(_lock_run(store, name))
+            locks.enter_context(lock_run(store, name))
 
         unmarked = [name for name in names if not is_marked(store, name)]
         try:
@@ -113,7 +113,8 @@ def _is_link(store: Store, name: str) -> bool:
 
 
 @contextmanager
-def _lock_run(store: Store, name: str) -> Iterator[None]:
+def lock_run(store: Store, name: str) -> Iterator[None]:
+    """Holds all locks of the run `name`, also on a full disk. Raises RunInUseError if a process writes to the run."""
     storage = make_run_storage(store, f"{RUNS_FOLDER}/{name}")
     with ExitStack() as locks:
         for lock in LOCKS:

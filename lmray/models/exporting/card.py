@@ -17,6 +17,7 @@ import yaml
 
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_count
+from lmray.config.tree import get_value
 from lmray.errors import ArtifactError, LmrayError
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.call import ModelCall
@@ -29,6 +30,7 @@ from lmray.models.saved import ADAPTER_CONFIG, SavedBase, SavedModel
 from lmray.models.vision.processor import ImageProcessor
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.stages import read_store_json
+from lmray.store.artifacts.version_recipe import VersionRecipe, read_recipe
 from lmray.store.metrics.names import METRICS
 from lmray.store.run_folder import RunFolder
 
@@ -258,10 +260,13 @@ class ModelCard:
 
     @cached_property
     def _plan(self) -> Mapping[str, Any]:
-        """The plan of the run that produced the artifact; empty if it is not in storage."""
+        """What the card shows of the training, in the form of a plan. Empty if that is unknown."""
         if not self.artifact.run_key:
             return {}
         store = self.artifacts.store
+        if (recipe := read_recipe(store, self.artifact)) is not None:
+            return _select_public_facts(recipe)
+
         for key in store.list("runs"):
             plan = read_store_json(store, key) if key.endswith(f"/{RunFolder.PLAN}") else None
             if isinstance(plan, dict) and plan.get("run_key") == self.artifact.run_key and "fields" in plan:
@@ -271,6 +276,16 @@ class ModelCard:
     @cached_property
     def _adapter(self) -> Mapping[str, Any]:
         return json.loads(self.artifacts.read_file(self.artifact, ADAPTER_CONFIG) or b"{}")
+
+
+def _select_public_facts(recipe: VersionRecipe) -> dict[str, Any]:
+    """The few values of `recipe` that a card shows. The recipe itself is never published."""
+    if not recipe.facts:  # it is a federation's
+        return {}
+    keys = ("method.name", "data.train", *HYPERPARAMETERS)
+    fields = {key: value for key in keys if (value := get_value(recipe.job, key.split("."))) is not None}
+    data = {"train_examples": recipe.facts["train_examples"], "digest": recipe.facts["data_digest"]}
+    return {"fields": fields, "data": data, "steps": recipe.facts["steps"]}
 
 
 def format_data_name(source: str) -> str:

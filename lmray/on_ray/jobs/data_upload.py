@@ -75,11 +75,14 @@ def plan_upload(job: Job) -> tuple[Job, dict[str, Path]]:
     return _move_sources(job, sources)
 
 
-def plan_snapshot_upload(job: Job) -> tuple[Job, dict[str, Path]]:
+def plan_snapshot_upload(job: Job, *, also: Path | None = None) -> tuple[Job, dict[str, Path]]:
     """Like `plan_upload`, but only for the job's dataset snapshots. They are sent without `--upload`, since the user
     has not chosen where they are stored. If the snapshots are too large together, a warning is logged and none is
-    sent."""
-    paths = {key: text for key, text, _ in list_paths(job) if find_snapshots(text)}
+    sent. The job's data in the folder `also` is sent in the same way."""
+    paths = {}
+    for key, text, _ in list_paths(job):
+        if find_snapshots(text) or (also is not None and Path(os.path.normpath(text)).is_relative_to(also)):
+            paths[key] = text
     return _move_sources(job, _find_sendable(paths))
 
 

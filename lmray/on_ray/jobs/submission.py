@@ -48,6 +48,7 @@ from lmray.scheduling.queue import Cluster, ResourceRequest
 from lmray.scheduling.releases import VERSION_KEY
 from lmray.serve.tracing.environment import warn_of_local_variables
 from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
+from lmray.store.runs.git_commit import COMMIT_VARIABLE, find_git_commit
 from lmray.store.storage.files import sha256_json
 
 if TYPE_CHECKING:
@@ -200,6 +201,7 @@ def submit(
     retries: int = DEFAULT_RETRIES,
     upload: bool = False,
     runtime_env: RuntimeEnvSource | None = None,
+    expected: Path | None = None,
 ) -> Run:
     """Queues `job` on the cluster at `address`. If the same job is pending or running, returns that submission.
 
@@ -211,6 +213,8 @@ def submit(
         upload: Whether to send the job's local data files along, up to 90 MiB.
         runtime_env: A Ray runtime environment with the packages or the image to run in, or the path of its YAML file.
             The default is `$LMRAY_RUNTIME_ENV`, else the environment that `lmray connect` saved for `address`.
+        expected: For the job of a version's recipe, the file with which the driver compares the job's inputs; see
+            `lmray.launcher.remake`. The job's data in that file's folder is sent along.
 
     Raises:
         RemoteError: If the cluster is unreachable or outdated, or runs another release.
@@ -232,7 +236,7 @@ def submit(
     elif "image_uri" in runtime_env:  # a container gets no files, so it must read snapshots where they are stored
         job = make_paths_absolute(job, folder=Path.cwd())
     else:
-        job, uploads = plan_snapshot_upload(job)
+        job, uploads = plan_snapshot_upload(job, also=expected.parent if expected else None)
     if "image_uri" in runtime_env:
         _check_image_suffices(job, has_uploads=bool(uploads))
 
@@ -253,11 +257,16 @@ def submit(
         warn_of_local_variables()
     warn_of_local_uri(dump(job))
     command = f"{ENTRYPOINT} --restart" if restart else ENTRYPOINT
+    if expected is not None:
+        uploads[expected.name] = expected
+        command += f" --expected {expected.name}"
     metadata = _make_metadata(job, retries)
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / JOB_FILE).write_text(format_job(job), encoding="utf-8")
         copy_uploads(uploads, Path(folder))
         variables = RUN_VARIABLES | {ACTOR_VARIABLE: get_default_actor()}
+        if commit := find_git_commit():
+            variables[COMMIT_VARIABLE] = commit
         environment = {"working_dir": folder, "env_vars": variables}
         if "image_uri" not in runtime_env:
             environment |= make_job_environment(job, working_dir=Path(folder))

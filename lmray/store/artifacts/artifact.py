@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,7 @@ from lmray.store.storage.bucket_store import BucketStore
 from lmray.store.storage.cache_links import link_cached_file
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import build_once, folder_digests, sha256_file, sha256_json
-from lmray.store.storage.store import Store
+from lmray.store.storage.store import Store, read_all
 from lmray.store.upgrade.registry import downgrade_version, upgrade_version
 
 UNQUANTIZED = "unquantized"
@@ -164,6 +164,7 @@ class Artifacts:
         run_key: str = "",
         metrics: Mapping[str, float] | None = None,
         origin: Mapping[str, Any] | None = None,
+        recipe: bytes | None = None,
         link: bool = False,
         is_repeated: bool = False,
     ) -> Artifact:
@@ -173,7 +174,8 @@ class Artifacts:
         `run_key`, `metrics` and `origin` become the fields of the `Artifact`. With `link`, a file store hard-links
         large files, which become read-only. Content that is registered again keeps its version and its record, and
         becomes the version that the bare name means, unless a run repeats its registration (`is_repeated`): weights
-        that it has registered before do not pass the versions of other runs.
+        that it has registered before do not pass the versions of other runs. A version keeps its first `recipe`; see
+        `lmray.store.artifacts.version_recipe`.
 
         Raises:
             ArtifactError: A file may contain code, `kind` is unknown, or a file that `kind` requires is missing.
@@ -206,6 +208,8 @@ class Artifacts:
                     self._copy_object(f"{folder}/{path}", entry)
                 elif not self._is_intact(entry["sha256"]):
                     put(_object_key(entry["sha256"]), folder / path)
+            if recipe is not None and self.store.stamp(get_recipe_key(artifact)) is None:
+                self.store.put(get_recipe_key(artifact), recipe)
             if self.store.compare_and_swap(record_key(name, version), None, encode_document(artifact.to_record())):
                 record(self.store, "artifact.register", artifact.ref, actor=self.actor, kind=kind)
 
@@ -225,9 +229,10 @@ class Artifacts:
         def list_weights(version: Artifact) -> list[str]:
             return [entry["sha256"] for path, entry in version.files.items() if path.endswith(WEIGHT_FILES)]
 
-        versions = self.list_by_registration(artifact.name)
-        if not versions or versions[-1].run_key == artifact.run_key:
+        ids = self._list_ids_by_registration(artifact.name)
+        if not ids or self._read(record_key(artifact.name, ids[-1])).run_key == artifact.run_key:
             return None
+        versions = self.list_by_registration(artifact.name)
         own = [version for version in versions if version.run_key == artifact.run_key]
         return next((version for version in reversed(own) if list_weights(version) == list_weights(artifact)), None)
 
@@ -248,12 +253,20 @@ class Artifacts:
     def versions(self, name: str) -> list[Artifact]:
         """All versions of `name`, oldest first."""
         keys = self.store.list(f"artifacts/{name}/versions")
-        return sorted((self._read(key) for key in keys), key=lambda artifact: artifact.created)
+        return sorted(self._read_all(keys), key=lambda artifact: artifact.created)
 
     def list_by_registration(self, name: str) -> list[Artifact]:
         """All versions of `name`, in the order of their last registrations. The last is what the bare name means."""
         times = read_registrations(self.store, name)
         return sorted(self.versions(name), key=lambda artifact: times.get(artifact.id, artifact.created))
+
+    def _list_ids_by_registration(self, name: str) -> list[str]:
+        """The ids of `list_by_registration`. Only the records of versions without a time of registration are read."""
+        keys = {_get_id(key): key for key in self.store.list(f"artifacts/{name}/versions")}
+        times = read_registrations(self.store, name)
+        for version in self._read_all(key for id, key in keys.items() if id not in times):
+            times[version.id] = version.created
+        return sorted((id for id in keys if id in times), key=times.__getitem__)
 
     def read_registration_time(self, artifact: Artifact) -> float:
         """When the version was registered last, in seconds since the epoch."""
@@ -272,6 +285,8 @@ class Artifacts:
         ref = ArtifactRef.parse(ref) if isinstance(ref, str) else ref
         where = f"artifact `{ref}`"
         wanted = "" if ref.at is None else self.stages(ref.name).get(ref.at, ref.at)
+        if _ID.fullmatch(wanted) and (content := self.store.get(key := record_key(ref.name, wanted))):
+            return decode_version(self.store, key, content)
         if len(wanted) >= 8:  # one record is read, however many versions there are
             keys = self.store.list(f"artifacts/{ref.name}/versions")
             matches = [key for key in keys if key.rpartition("/")[2].startswith(wanted)]
@@ -280,16 +295,16 @@ class Artifacts:
         if len(matches) == 1:
             return self._read(matches[0])
 
-        versions = self.list_by_registration(ref.name)
-        if not versions:
+        ids = self._list_ids_by_registration(ref.name)
+        if not ids:
             names = self.names()
             allowed = ", ".join(names) or "nothing is registered yet"
             hint = did_you_mean(ref.name, names) or "`lmray run` of a job with `output.artifact` registers one"
             raise ArtifactError(where, f"unknown name in {self.store.location}", allowed=allowed, hint=hint)
         if ref.at is None:
-            return versions[-1]
+            return self._read(record_key(ref.name, ids[-1]))
 
-        allowed = ", ".join([*self.stages(ref.name), *(artifact.id[:12] for artifact in versions)])
+        allowed = ", ".join([*self.stages(ref.name), *(id[:12] for id in ids)])
         problem = f"`{ref.at}` matches {len(matches)} versions" if matches else f"no version or stage `{ref.at}`"
         hint = f"lmray artifacts promote {ref.name} {ref.at}" if ref.at in STAGES else did_you_mean(ref.at, STAGES)
         raise ArtifactError(where, problem, allowed=allowed, hint=hint)
@@ -421,6 +436,10 @@ class Artifacts:
     def _read(self, key: str) -> Artifact:
         return decode_version(self.store, key, self.store.get(key) or b"{}")
 
+    def _read_all(self, keys: Iterable[str]) -> list[Artifact]:
+        """Reads the records at `keys` concurrently. A version that was removed meanwhile is left out."""
+        return [decode_version(self.store, key, content) for key, content in read_all(self.store, keys).items()]
+
 
 def decode_version(store: Store, key: str, content: bytes) -> Artifact:
     """Decodes `content`, the version record at `key`. Raises ArtifactError if the record is corrupt."""
@@ -457,6 +476,14 @@ def get_checkout_folder(artifact: Artifact) -> Path:
 
 def record_key(name: str, version: str) -> str:
     return f"artifacts/{name}/versions/{version}.json"
+
+
+def _get_id(key: str) -> str:
+    return key.rpartition("/")[2].removesuffix(".json")
+
+
+def get_recipe_key(version: Artifact) -> str:
+    return f"artifacts/{version.name}/recipes/{version.id}.json"
 
 
 def _object_key(digest: str) -> str:

@@ -39,7 +39,7 @@ _RECORD = _match_any(
     r"(attempts|call|curve|data|decision|diverged|error|example_metrics|exempt_from_removal|judge|losses|memory|plan)\.json",
     r"(owner|probe|progress|result|result_digests|review-key|scores|stopped|sweep|trial|validation|weights_removed)\.json",
     r"measured(-[^/]+)?\.json|(answers-[^/]+|judge-replies|masks)\.jsonl|events\.jsonl(\.\d+-\w+)?",
-    r"fingerprints\.bin|(inputs|trained|written)\.json",
+    r"fingerprints\.bin|(inputs|recipe|trained|written)\.json",
     r"(job|best)\.yaml|(report|comparison|sheet|summary)\.html|(loss|sweep|curve|federate)\.png|trials\.csv",
     r"earlier-((result|scores|judge)\.json|report\.html|answers-[^/]+\.jsonl)",
     r"(earlier-)?groups\.json|commits\.json",

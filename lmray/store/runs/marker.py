@@ -19,6 +19,7 @@ from pathlib import Path
 from lmray.common.folders import make_folder
 from lmray.errors import UnsharedStoreError
 from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
+from lmray.store.runs.git_commit import COMMIT_VARIABLE, find_git_commit
 from lmray.store.runs.storage import RunStorage
 from lmray.store.storage.files import write_atomic
 
@@ -36,12 +37,16 @@ class StoreMarker:
     """The marker in the run folder. A bucket needs none, since its URL identifies it."""
     actor: str = field(default_factory=get_default_actor)
     """For whom the driver works."""
+    commit: str | None = field(default_factory=find_git_commit)
+    """The git commit of the driver's user, for the recipe of a version."""
 
     def adopt_actor(self) -> None:
         """Has this worker act for the driver's user, and not for the user who started its node. Ray gives a worker
         process to one job only."""
         if self.actor != get_default_actor():
             os.environ[ACTOR_VARIABLE] = self.actor
+        if self.commit is not None and self.commit != find_git_commit():
+            os.environ[COMMIT_VARIABLE] = self.commit
 
     def check(self, storage: RunStorage) -> None:
         """Raises UnsharedStoreError unless `storage`, as a worker has opened it, is the driver's. Writes nothing."""

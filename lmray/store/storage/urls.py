@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import TypeVar
 
 from lmray.common.redaction import SHORT_URL, map_texts, shorten_url, shorten_urls
@@ -61,14 +61,15 @@ def _read_candidates(key: str, storage: str | None, near: Path | None) -> Iterat
         yield open_store(storage, retry=None).get(key) or b""
 
 
-def list_unused_urls(store: Store, keys: Iterable[str], job_names: Collection[str]) -> list[str]:
-    """The files of URLs among `keys`, which are those that remain in `store`, that no stored job among them names."""
+def list_unused_urls(store: Store, keys: Iterable[str], job_patterns: Collection[str]) -> list[str]:
+    """The files of URLs among `keys`, which are those that remain in `store`, that no stored job among them names.
+    The key of a stored job ends with one of `job_patterns`."""
     keys = list(keys)
     unused = {key for key in keys if key.startswith(f"{FOLDER}/") and _FILE_NAME.fullmatch(key.partition("/")[2])}
     if not unused:
         return []
 
-    jobs = [key for key in keys if key.rpartition("/")[2] in job_names]
+    jobs = [key for key in keys if any(map(PurePosixPath(key).match, job_patterns))]
     for content in read_all(store, jobs).values():
         unused -= {_get_key(match[0]) for match in SHORT_URL.finditer(content.decode(errors="replace"))}
     return sorted(unused)

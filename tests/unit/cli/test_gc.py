@@ -73,3 +73,24 @@ def test_with_an_address_the_laptop_asks_and_the_cluster_removes_only_what_was_s
     survey, question, removal = calls
     assert "--dry-run" in survey and "1 job record" in question
     assert "--yes" in removal and f"--before={json.loads(planned)['before']}" in removal
+
+
+def test_it_removes_only_the_checkpoints_of_finished_runs_that_have_their_model(cli, store):
+    weights = "checkpoint-00000002/adapter_model.safetensors"
+    for run in ("done", "unfinished", "lost-model", "read"):
+        for path in (weights, "adapter/adapter_model.safetensors", "result.json"):
+            store.put(f"runs/{run}/{path}", b"{}")
+    store.remove("runs/unfinished/result.json", "runs/lost-model/adapter/")
+    store.put("runs/done/checkpoint-00000002/notes.md", b"mine")
+    store.put(
+        "runs/unfinished/job.yaml", f"adapter: {{init_from: {store.root}/runs/read/checkpoint-00000002}}".encode()
+    )
+    keys = set(store.list("runs"))
+
+    young = json.loads(cli("gc", "--dry-run", "--json").out)
+    assert "checkpoints" not in young["garbage"]
+    assert "checkpoints of finished runs" in [kind["kind"] for kind in young["store"]["kinds"]]
+
+    assert "1 checkpoint(s) of finished runs" in cli("gc", "--older-than", "0", "--yes").out
+    assert keys - set(store.list("runs")) == {f"runs/done/{weights}"}
+    assert "checkpoints" not in json.loads(cli("gc", "--older-than", "0", "--dry-run", "--json").out)["garbage"]

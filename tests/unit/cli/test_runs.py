@@ -170,3 +170,41 @@ def test_a_store_that_cannot_be_written_says_so(number, said, cli, tmp_path, mon
     monkeypatch.setattr("lmray.store.storage.file_store.write_atomic", fail)
     result = cli("artifacts", "withdraw", "calls", "staging")
     assert result.code == 2 and f"{registry.store.location} {said}" in result.err and "bug" not in result.err
+
+
+def test_a_run_whose_version_holds_a_stage_is_not_removed_unasked(cli, registry, confirm):
+    refused = cli("runs", "remove", "first", "second", "--yes")
+    assert refused.code == 2 and "run `second`: made calls@production" in refused.err and "--force" in refused.err
+    assert registry.store.folders("runs") == ["first", "second"]
+
+    prompts = confirm(False)
+    cli("runs", "remove", "second")
+    assert "calls@production" in prompts[0]
+    assert cli("runs", "remove", "second", "--yes", "--force").code == 0
+
+
+def test_a_sweep_whose_trial_holds_a_stage_is_not_removed_unasked(cli, tmp_path):
+    registry = Artifacts(open_store())
+    (tmp_path / "trial").mkdir()
+    (tmp_path / "trial" / "adapter_config.json").write_text("{}")
+    registry.promote(registry.register("calls", tmp_path / "trial", base={}, run_key="a" * 64).ref, "staging")
+    registry.store.put("runs/search/trials/001/result.json", json.dumps({"details": {"run_key": "a" * 64}}).encode())
+
+    assert "calls@staging" in cli("runs", "remove", "search", "--yes").err
+
+
+def test_list_reads_only_the_newest_runs(cli, monkeypatch):
+    store = open_store()
+    for seconds, name in enumerate(("old", "newer", "last"), start=1):
+        store.put(f"runs/{name}/job.yaml", b"kind: train")
+        os.utime(store.root / "runs" / name / "job.yaml", (seconds, seconds))
+    read = []
+    get = type(store).get
+    monkeypatch.setattr(type(store), "get", lambda self, key: read.append(key) or get(self, key))
+    monkeypatch.setattr("lmray.cli.runs.MAX_RUNS", 2)
+
+    listed = cli("runs", "list", "--json")
+
+    assert [run["name"] for run in json.loads(listed.out)["runs"]] == ["newer", "last"]
+    assert "1 older" in listed.err and "runs/old/job.yaml" not in read
+    assert len(json.loads(cli("runs", "list", "--all", "--json").out)["runs"]) == 3

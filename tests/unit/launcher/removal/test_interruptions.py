@@ -21,6 +21,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.fingerprints import get_fingerprints_key
 from lmray.store.runs.checkpoints import remove_old
 from lmray.store.runs.layout import TOMBSTONE
+from lmray.store.runs.listing import LOCKS
 from lmray.store.runs.written import remove_written
 from lmray.store.storage import file_store, files
 from lmray.store.storage.file_store import FileStore
@@ -36,6 +37,8 @@ def fill(root: Path) -> None:
     store = FileStore(root)
     finish_run(root / "runs/a", num_checkpoints=3)
     finish_run(root / "runs/b", num_checkpoints=0)
+    for lock in LOCKS:  # every run that has trained has them
+        store.put(f"runs/a/{lock}", b"")
     for name in "mn":
         version = Artifacts(store).register(name, root / "runs/a/adapter", base={"source": name})
         store.put(get_fingerprints_key(version), bytes(8))

@@ -398,3 +398,19 @@ def test_a_record_is_plain_json(artifacts, folder):
     registered = register(artifacts, folder, name="関数")
     path = artifacts.store.root / "artifacts" / "関数" / "versions" / f"{registered.id}.json"
     assert json.loads(path.read_text(encoding="utf-8"))["name"] == "関数"
+
+
+def test_a_bare_name_reads_one_record_and_those_without_a_time_of_registration(artifacts, folder, monkeypatch):
+    first, second, third = (register(artifacts, folder, content) for content in (b"1", b"2", b"3"))
+    register(artifacts, folder, b"2")
+    read = []
+    get = artifacts.store.get
+    monkeypatch.setattr(artifacts.store, "get", lambda key: read.append(key) or get(key))
+
+    assert artifacts.find("calls") == second
+    assert [Path(key).stem for key in read if "/versions/" in key] == [second.id]
+
+    # A version that the file lacks counts as registered when it was created. A removed version stays in the file.
+    times = {first.id: first.created - 2, second.id: first.created - 1, "f" * 64: third.created + 1}
+    artifacts.store.put("artifacts/calls/registrations.json", json.dumps(times).encode())
+    assert artifacts.find("calls") == third
