@@ -72,14 +72,14 @@ class VersionFacts:
 
 def read_version_facts(registry: Artifacts, version: Artifact) -> VersionFacts:
     endpoints = find_endpoints(registry.store)
-    evaluations = Evaluations(registry.store).history(version.name)
+    newest_first = list(Evaluations(registry.store).of_version(version.ref))
     return VersionFacts(
         version=version,
         registered=registry.read_registration_time(version),
         endpoints=None if endpoints is None else endpoints.get(version.ref, []),
         stages=registry.stages(version.name),
         history=registry.stage_history(version.name),
-        evaluations=[evaluation for evaluation in evaluations if evaluation.version == version.ref],
+        evaluations=newest_first[::-1],
         verdicts=read_verdicts(registry.store, version),
         recipe=_read_recipe_or_warn(registry, version),
     )

@@ -64,6 +64,7 @@ from lmray.federate.weights import (
 from lmray.job import FederateJob, Site
 from lmray.job.inputs import identify_inputs, write_inputs
 from lmray.job.stored import write_stored_job
+from lmray.job.version_recipe import write_recipe
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.owner import write_owner_if_new
 from lmray.store.runs.storage import open_run_storage
@@ -124,6 +125,7 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
     reopen_run(folder)
     write_owner_if_new(folder)
     write_inputs(folder, identify_inputs(list_federation_inputs(job), job.storage))
+    write_recipe(job, folder)
     write_stored_job(folder, job)
     coordinator = Coordinator(job, sites, setup, folder)
     write_json(folder / RunFolder.PLAN, with_format({"sites": [asdict(plan) for plan in coordinator.plans.values()]}))
