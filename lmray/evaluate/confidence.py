@@ -251,7 +251,7 @@ def estimate_interval(
 
     low, high = _find_percentiles(metric, value, draws_R, num_examples)
     missed = bound_missed_share(num_examples)
-    if _is_score(metric) and draws_R.min() >= 0 and draws_R.max() <= 1 + 1e-9 and 0 <= value <= 1:
+    if is_score(metric) and draws_R.min() >= 0 and draws_R.max() <= 1 + 1e-9 and 0 <= value <= 1:
         if metric in JUDGED_RATES or _counts_rows(draws_R, num_examples):
             low, high = wilson_interval(value, num_examples)
         else:  # the missed rows may all score 0, or all 1
@@ -289,7 +289,7 @@ def estimate_difference(
     low, high = _find_percentiles(metric, delta, differences_R, num_examples)
     low = min(low, delta - room.below)
     high = max(high, delta + room.above)
-    if not _is_score(metric):  # a loss differs from row to row, and needs no room for missed rows
+    if not is_score(metric):  # a loss differs from row to row, and needs no room for missed rows
         return MetricDelta(delta, low, high, num_examples)
 
     # A missed row may go the other way: by a whole point if answers are right or wrong, or if no row has shown a
@@ -316,7 +316,7 @@ def _find_percentiles(metric: str, value: float, draws_R: np.ndarray, num_exampl
     skew = np.mean(deviations_R**3) / (np.mean(deviations_R**2) ** 1.5 or 1.0)
     below, above = count_standard_errors(max(num_examples, 2), float(skew))
     low, median, high = np.quantile(draws_R, [ndtr(-below), 0.5, ndtr(above)]).tolist()
-    if not _is_score(metric):
+    if not is_score(metric):
         return low, high
 
     # A score that is no mean has a bias: on few rows, macro F1 is too low and the calibration error is too high. The
@@ -340,7 +340,7 @@ def count_standard_errors(num_examples: int, skew: float) -> tuple[float, float]
     return reach + max(-extra, 0.0), reach + max(extra, 0.0)
 
 
-def _is_score(metric: str) -> bool:
+def is_score(metric: str) -> bool:
     """Whether rows can agree exactly in `metric`, as in an accuracy, a reward or a plug-in's score, unlike a loss."""
     if metric.endswith("_chance"):  # it follows from the rows, not from the model
         return False

@@ -25,6 +25,7 @@ from lmray.evaluate.confidence import (
     ScoreInterval,
     estimate_difference,
     estimate_interval,
+    is_score,
     resample_ratio,
     resample_task,
 )
@@ -102,7 +103,10 @@ def compute_interval(
     delta = fmean(trial.seeds) - fmean(other.seeds)
     freedom = total**2 / sum(part**2 / degrees for part, degrees in parts) if total else 1.0  # Welch-Satterthwaite
     half = math.sqrt(total) * float(student_t.isf((1 - CONFIDENCE_LEVEL) / 2 / max(1, num_trials - 1), freedom))
-    single = estimate_difference(metric, delta, trial.draws - other.draws, count, trial.room - other.room)
+    room = trial.room - other.room
+    if not is_score(metric) and room == NO_ROOM:
+        return delta - half, delta + half
+    single = estimate_difference(metric, delta, trial.draws - other.draws, count, room)
     return min(delta - half, single.low), max(delta + half, single.high)
 
 
