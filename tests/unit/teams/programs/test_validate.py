@@ -94,7 +94,7 @@ def test_request_overrides_the_template_which_overrides_auto(tiny_model, tmp_pat
     with serve_here(make_job(tiny_model, tmp_path, job=template), FakeQueue()) as endpoint:
         plain = get_job(check(endpoint, rows := to_jsonl(chat_rows())))
         chosen = {"n_epochs": 2, "batch_size": 6, "learning_rate_multiplier": 0.5}
-        validation = endpoint.upload(to_jsonl(chat_rows(32)[16:]))
+        validation = endpoint.upload(to_jsonl(chat_rows(32)[12:]))
         asked = check(endpoint, rows, hyperparameters=chosen, seed=9, validation_file=validation)
     assert (plain.train.max_steps, plain.train.learning_rate, plain.train.seed, plain.data.max_length) == (
         7,
@@ -106,7 +106,7 @@ def test_request_overrides_the_template_which_overrides_auto(tiny_model, tmp_pat
     args = get_job(asked).train
     assert (args.learning_rate, args.seed, args.early_stopping_patience) == (0.005, 9, None)
     assert (asked.report["rows_per_step"], asked.report["samples"], asked.hyperparameters) == (6, 32, chosen)
-    assert any("16 validation rows have a prompt that also occurs" in warning for warning in asked.warnings)
+    assert any("trained on 4 of the 20 validation rows" in warning for warning in asked.warnings)
 
 
 def test_tables_are_read_by_named_or_guessed_columns(endpoint):
