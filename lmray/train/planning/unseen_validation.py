@@ -42,7 +42,7 @@ def leave_out_seen(job: TrainJob, examples: DatasetSplits, parents: Sequence[str
     is_seen = find_seen(
         examples.eval, join_fingerprints([_list_own_fingerprints(job, examples), examples.omitted_twins])
     )
-    if is_seen.all() and _names_training_data(job):
+    if is_seen.all() and (_names_training_data(job) or _cannot_be_split(job, examples)):
         return examples
 
     hint = "validate on other rows, or set `data.eval=null`"
@@ -74,6 +74,12 @@ def _names_training_data(job: TrainJob) -> bool:
     deliberate as `data.score_seen_rows`, unless the source holds two splits."""
     sources = job.data.eval.sources if job.data.eval is not None else ()
     return bool(sources) and {one.source for one in sources} <= {one.source for one in job.data.train}
+
+
+def _cannot_be_split(job: TrainJob, examples: DatasetSplits) -> bool:
+    """Whether no split would have an unseen row, as when all rows are the same. The scores then gate nothing."""
+    split = job.data.eval
+    return split is not None and split.split is not None and (split.by_content or len(examples.fingerprints) == 1)
 
 
 def _list_own_fingerprints(job: TrainJob, examples: DatasetSplits) -> np.ndarray:
