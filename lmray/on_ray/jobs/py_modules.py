@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from lmray.config.uploaded import find_uploaded_root
-from lmray.launcher.input_files import list_source_files
+from lmray.job.local_files import list_source_files
 from lmray.launcher.state import MODULES_FOLDER, JobFiles
 from lmray.on_ray.runtime_env import UPLOADED_SCHEME
 
