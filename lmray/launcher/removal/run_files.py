@@ -155,7 +155,10 @@ def _remove_last_files(store: Store, name: str) -> None:
         return
 
     folder = FileStore(store.root)
-    for place in (store,) if isinstance(store, FileStore) else (folder, store):
+    places = [store]
+    if not isinstance(store, FileStore):  # a bucket's run has a mirror on this machine
+        places.insert(0, folder)
+    for place in places:
         place.remove(*(f"{prefix}/{lock}" for lock in LOCKS))
         place.remove(_get_mark(name))
     folder.remove_empty_folders(prefix)
