@@ -43,6 +43,8 @@ LIBRARIES = (
     *("bitsandbytes", "deepspeed", "flash-attn", "liger-kernel", "vllm"),
 )
 """The libraries that may change what a job computes."""
+_FOREIGN_SETTINGS = ("engine", "extra_body")
+"""The fields with settings that lmray passes on to another program. Its own fields take secrets from files."""
 _HUB_DATASET = re.compile(r"(?P<id>hf:[^@:]+)(@[^:]+)?(?P<split>.*)")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 logger = get_logger(__name__)
@@ -95,20 +97,18 @@ def _record_job(job: Job) -> dict[str, Any]:
 
 
 def _redact_secrets(tree: Any) -> Any:
-    """`tree` without the secrets that the settings of an engine or a plug-in may hold."""
-    if isinstance(tree, list) and all(isinstance(item, dict) for item in tree):
+    """`tree` without the secrets that the settings of an engine, a server or a plug-in may hold. Any other text, such
+    as a template or a schema, stays as it is: it decides what the job trains."""
+    if isinstance(tree, list):
         return [_redact_secrets(item) for item in tree]
     if not isinstance(tree, dict):
+        return tree
+    if DIGEST_KEY in tree:
         return redact_settings(tree)
 
     redacted = {}
     for key, value in tree.items():
-        if key == "mapping" and isinstance(value, dict) and DIGEST_KEY not in value:
-            redacted[key] = value  # it has columns and labels, and `reset_password` is a label
-        elif isinstance(value, dict | list) and redact_settings({key: "value"})[key] == "value":
-            redacted[key] = _redact_secrets(value)
-        else:
-            redacted |= redact_settings({key: value})
+        redacted[key] = redact_settings(value) if key in _FOREIGN_SETTINGS else _redact_secrets(value)
     return redacted
 
 

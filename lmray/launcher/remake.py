@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import yaml
 
-from lmray.common.redaction import REDACTED
+from lmray.common.redaction import REDACTED, SHORT_URL
 from lmray.config.paths import exists_in
 from lmray.config.places import cache_root
 from lmray.config.reader import parse_value
@@ -143,7 +143,10 @@ def write_job_file(fetched: Path, overrides: Sequence[str], folder: Path) -> Pat
 
 def _check_no_secret_is_missing(job: Mapping[str, Any], overridden: Collection[str]) -> None:
     for key, value in _list_values(job):
-        if isinstance(value, str) and REDACTED in value and not is_overridden(key, overridden):
+        if not isinstance(value, str) or is_overridden(key, overridden):
+            continue
+        has_lost_url = SHORT_URL.search(value) and not SHORT_URL.fullmatch(value)  # only a whole value is restored
+        if REDACTED in value or has_lost_url:
             raise ConfigError(key, "had a secret, which a recipe does not keep", hint=f"add `{key}=VALUE`")
 
 

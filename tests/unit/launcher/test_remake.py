@@ -151,3 +151,18 @@ def test_the_commit_is_that_of_the_working_directory_but_not_on_a_cluster(tmp_pa
 
     monkeypatch.setenv("RAY_RAYLET_PID", "1")
     assert find_git_commit() is None
+
+
+def test_a_recipe_keeps_the_users_text(registry, tmp_path):
+    text = "Explain Bearer authentication with https://example.com/help/faq.md, and say password=unset."
+    schema = {"properties": {"password": {"type": "string"}, "url": {"const": "https://example.com/Home"}}}
+    rewards = [{"name": "json_schema", "json_schema": schema}, {"name": "regex", "pattern": text}]
+    job = make_job(
+        model={"source": "/models/base", "chat_template": f"{text} {{{{ messages[0].content }}}}"},
+        method={"name": "grpo", "rewards": rewards},
+    )
+    register(registry, job)
+
+    again = load_again(tmp_path)
+
+    assert (again.model, again.method) == (job.model, job.method)
