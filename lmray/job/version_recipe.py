@@ -43,6 +43,8 @@ LIBRARIES = (
     *("bitsandbytes", "deepspeed", "flash-attn", "liger-kernel", "vllm"),
 )
 """The libraries that may change what a job computes."""
+UPLOADS = "files"
+"""The subfolder of a fetched recipe that holds the uploaded data."""
 _FOREIGN_SETTINGS = ("engine", "extra_body")
 """The fields with settings that lmray passes on to another program. Its own fields take secrets from files."""
 _HUB_DATASET = re.compile(r"(?P<id>hf:[^@:]+)(@[^:]+)?(?P<split>.*)")
@@ -67,7 +69,7 @@ def write_recipe(
     if "model.source" in inputs and _COMMIT.fullmatch(model_revision or ""):
         inputs["model.source"] = replace(inputs["model.source"], revision=model_revision)
 
-    root = find_uploaded_root(Path.cwd())
+    root = _find_uploads(job)
     uploads = {}
     if root is not None:
         uploads = {place: sha256_file(file) for place, file in list_uploaded_inputs(job, root).items()}
@@ -81,6 +83,15 @@ def write_recipe(
     elif not (folder / RunFolder.JOB).is_file():  # else the run began without a recipe, with unknown code
         recipe = replace(recipe, commit=find_git_commit(), libraries=list_library_versions())
     write_atomic(folder / RECIPE_FILE, recipe.encode())
+
+
+def _find_uploads(job: Job) -> Path | None:
+    """The folder with the job's uploaded data: that of the recipe from which the job was made, or the submission's."""
+    for _, text, _ in list_paths(job):
+        for folder in Path(text).parents:
+            if folder.name == UPLOADS and (folder.parent / RECIPE_FILE).is_file():
+                return folder.resolve()
+    return find_uploaded_root(Path.cwd())
 
 
 def _record_job(job: Job) -> dict[str, Any]:
@@ -146,7 +157,7 @@ def _identify(one: Input, storage: str | None) -> RecordedInput:
 
 
 def _locate_paths(job: Job, root: Path | None) -> dict[str, str]:
-    """See `VersionRecipe.paths`. `root` is the submission's working directory, if this process runs in one."""
+    """See `VersionRecipe.paths`. `root` is the folder with the job's uploaded data, if it has one."""
     paths = {}
     for key, text, mark in list_paths(job):
         if mark.is_output or not is_local_path(text) or not exists_in(Path(), text):

@@ -22,7 +22,7 @@ from lmray.config.tree import get_value
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import Job
 from lmray.job.inputs import ARTIFACT_PREFIX, VERSION_DIGITS, Input
-from lmray.job.version_recipe import is_overridden, match_recipe
+from lmray.job.version_recipe import UPLOADS, is_overridden, match_recipe
 from lmray.launcher.job_files import JOB_FILE, get_input_key
 from lmray.models.saved import SavedBase
 from lmray.store.artifacts.artifact import Artifact, Artifacts
@@ -33,8 +33,6 @@ from lmray.store.storage.store import Store, open_store
 from lmray.store.upgrade.jobs import WRITTEN_KEY
 
 AnyJob = TypeVar("AnyJob", bound=Job)
-UPLOADS = "files"
-"""The subfolder of a fetched recipe that holds the uploaded data."""
 EXPECTED_FILE = "expected.json"
 """What the driver compares a job's inputs with: the recipe, and the keys of the user's overrides."""
 

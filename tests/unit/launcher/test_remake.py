@@ -166,3 +166,22 @@ def test_a_recipe_keeps_the_users_text(registry, tmp_path):
     again = load_again(tmp_path)
 
     assert (again.model, again.method) == (job.model, job.method)
+
+
+def test_a_version_that_was_trained_from_a_recipe_keeps_that_recipes_uploads(registry, tmp_path, monkeypatch):
+    upload = tmp_path / "working_dir_files" / "package" / "uploads" / "0123456789abcdef" / "rows.jsonl"
+    upload.parent.mkdir(parents=True)
+    upload.write_text("uploaded")
+    registry.store.put(get_input_key(sha256_file(upload)), upload)
+    monkeypatch.chdir(upload.parents[2])
+    register(registry, make_job(data="uploads/0123456789abcdef/rows.jsonl"))
+    monkeypatch.chdir(tmp_path)
+    upload.unlink()
+
+    faster = load_again(tmp_path, "train.learning_rate=0.01")
+    registry.promote(register(registry, faster, "faster").ref, "staging")
+    Path(faster.data.train[0].source).unlink()  # it is in the cache
+    collect_garbage(registry)
+
+    job = load(remake.write_job_file(remake.fetch_recipe("artifact:faster", None), (), tmp_path))
+    assert Path(job.data.train[0].source).read_text() == "uploaded"
