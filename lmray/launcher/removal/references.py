@@ -197,10 +197,18 @@ class References:
         made = set[str]()
         for key, content in self._reader.read(keys).items():
             result = parse_file(key, content)
-            made.add(str(result.get("artifact")))
-            if "/trials/" in key:  # a trial's result names no version, even if somebody has registered the trial
-                run_keys = _RUN_KEY.findall(content.decode(errors="replace"))
-                made.update(ref for ref in stages if ref in self.versions and self.versions[ref].run_key in run_keys)
+            named = str(result.get("artifact"))
+            made.add(named)
+
+            # A result does not name the version of an earlier ending, or the unquantized one. A trial's result names
+            # no version at all, even if somebody has registered the trial.
+            name = named.partition("@")[0]
+            run_keys = _RUN_KEY.findall(content.decode(errors="replace"))
+            for ref in stages.keys() & self.versions.keys():
+                version = self.versions[ref]
+                is_output = "/trials/" in key or version.name in (name, name_unquantized(name))
+                if is_output and version.run_key in run_keys:
+                    made.add(ref)
         return sorted(holder for ref in made & stages.keys() for holder in stages[ref])
 
     @cached_property

@@ -193,6 +193,20 @@ def test_a_sweep_whose_trial_holds_a_stage_is_not_removed_unasked(cli, tmp_path)
     assert "calls@staging" in cli("runs", "remove", "search", "--yes").err
 
 
+@pytest.mark.parametrize("name", ["calls", "calls-unquantized"])
+def test_a_run_is_not_removed_unasked_if_another_of_its_versions_holds_a_stage(name, cli, tmp_path):
+    registry = Artifacts(open_store())
+    (tmp_path / "adapter").mkdir()
+    (tmp_path / "adapter" / "adapter_config.json").write_text("{}")
+    registry.promote(registry.register(name, tmp_path / "adapter", base={}, run_key="a" * 64).ref, "staging")
+    for run, artifact in (("week", "calls@0123456789ab"), ("twin", "other@0123456789ab")):
+        result = {"artifact": artifact, "details": {"run_key": "a" * 64}}
+        registry.store.put(f"runs/{run}/result.json", json.dumps(result).encode())
+
+    assert f"{name}@staging" in cli("runs", "remove", "week", "--yes").err
+    assert cli("runs", "remove", "twin", "--yes").code == 0
+
+
 def test_list_reads_only_the_newest_runs(cli, monkeypatch):
     store = open_store()
     for seconds, name in enumerate(("old", "newer", "last"), start=1):
