@@ -41,8 +41,8 @@ DTYPES = ("auto", "float32", "bfloat16")
 GGUF_TYPES = ("auto", *TENSOR_TYPES, *K_QUANT_TYPES)
 QUANTIZED_TYPES = ("q8_0", *K_QUANT_TYPES)
 GREEDY_TEMPERATURE = 1e-6
-"""Stands for greedy decoding in a generation config. vLLM ignores `do_sample`, and transformers cannot save a model
-whose config has a temperature of 0."""
+"""Stands for greedy decoding in a generation config. vLLM ignores `do_sample`. With a temperature of 0, transformers
+would refuse to save the config once it is changed, as its `Trainer` does to the special tokens."""
 FIDELITY_FILE = "quantization.json"
 REFUSED_HINT = "choose another scheme; `--no-compare` writes this one as it is"
 logger = get_logger(__name__)
