@@ -59,6 +59,7 @@ from lmray.evaluate.review import KEY as REVIEW_KEY
 from lmray.evaluate.score_digests import hash_scores
 from lmray.evaluate.servers import list_server_targets
 from lmray.evaluate.thumbnails import save_thumbnails
+from lmray.evaluate.verdict import compare_evaluated
 from lmray.evaluate.versions import make_version_job
 from lmray.inference.engines._native.loading import load_opened_model
 from lmray.job import EvaluateJob, Target
@@ -78,7 +79,7 @@ from lmray.models.pooling.spec import read_pooling_spec, require_pooling_task
 from lmray.models.precision import resolve_dtype
 from lmray.result_details import EvaluationDetails
 from lmray.scheduling.resources.hardware import limit_onednn_cache
-from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.evaluations import Intervals, Scores, negate_bounds, select_bounds
 from lmray.store.metrics.names import SEEN_ROWS
 from lmray.store.metrics.progress_state import with_label
@@ -90,6 +91,7 @@ from lmray.store.runs.owner import check_not_colleagues_training, take_over_eval
 from lmray.store.runs.storage import FolderRunStorage, RunStorage, open_run_storage
 from lmray.store.runs.written import open_local_files, reopen_run
 from lmray.store.storage.files import folder_digests, read_json, sha256_json
+from lmray.store.storage.store import open_store
 
 Adapters = Sequence[ResolvedAdapter | None]
 EvaluateFn = Callable[..., TargetResult]
@@ -207,9 +209,14 @@ def _collect_details(
 def _collect_version_scores(
     prepared: PreparedEvaluation, results: Mapping[str, TargetResult], details: EvaluationDetails
 ) -> dict[str, Scores]:
-    """By label, the scores of each target that is a version, with its differences from its artifact's other targets."""
+    """By label, the scores of each target that is a version, with the differences that its verdict needs."""
     versions = prepared.versions
-    differences: dict[str, dict[str, Intervals]] = {label: {} for label in versions}
+    differences: dict[str, dict[str, Intervals]] = {}
+    for label in versions:
+        base = details.targets["base"] if _has_own_base(prepared, label) else {}
+        deltas = details.deltas.get(label, {})
+        differences[label] = compare_evaluated(details.targets[label], results[label].task_scores, base, deltas)
+
     for first, second in combinations(sorted(versions, key=lambda label: label != details.reference), 2):
         is_same_artifact = versions[first].partition("@")[0] == versions[second].partition("@")[0]
         if not is_same_artifact or versions[first] == versions[second]:
@@ -226,6 +233,16 @@ def _collect_version_scores(
         intervals = select_bounds(details.intervals.get(label, {}))
         scores[label] = Scores(details.targets[label], details.score_digests[label], intervals, differences[label])
     return scores
+
+
+def _has_own_base(prepared: PreparedEvaluation, label: str) -> bool:
+    """Whether the target `base` is the model that the version `label` was made from, without few-shot examples."""
+    job = prepared.job
+    base = next((target for target in job.local_targets if target.label == "base"), None)
+    if base is None or base.adapter is not None or base.num_fewshot or label == "base":
+        return False
+    version = Artifacts(open_store(job.storage)).find(prepared.versions[label])
+    return version.base.get("digest") == prepared.models["base"].digest
 
 
 def _set_aside_earlier(job: EvaluateJob, storage: RunStorage) -> None:

@@ -7,14 +7,15 @@ judges its result here too, so this module imports no library.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from lmray.errors import ArtifactError
 from lmray.evaluate.baseline_report import MOST_FREQUENT_LABEL, get_baselines
 from lmray.evaluate.headline import choose_headline_metric, label_metric
 from lmray.result_details import ModelDetails
+from lmray.store.artifacts.evaluations import Intervals, Scores
 from lmray.store.artifacts.overview import ScoreChange
 from lmray.store.metrics.names import get_metric
 
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
 ACCURACY = "eval.accuracy"
 MACRO_F1 = "eval.macro_f1"
+BASE_MODEL = "base model"
+"""A key of `Scores.differences`, as `MOST_FREQUENT_LABEL` is."""
 ROUNDING = 1e-9
 """Scores that differ by less are equal. The same score may have been summed in another order."""
 
@@ -41,8 +44,8 @@ class Evidence:
     """The metrics that it was registered with."""
     origin: Mapping[str, Any]
     """Its origin, with the entries of `describe_comparisons`."""
-    evaluations: Sequence[Metrics] = ()
-    """The metrics of its later evaluations, newest first."""
+    evaluations: Sequence[Scores] = ()
+    """The scores of its later evaluations on unseen rows, newest first."""
     gate_refusals: Sequence[str] = ()
     """A sentence for each gate that has refused it, and has not passed it since."""
     failed_check: str | None = None
@@ -59,55 +62,82 @@ def find_objections(evidence: Evidence) -> list[str]:
     if evidence.failed_check is not None:
         objections.append(f"its saved model failed its check: {evidence.failed_check}")
 
-    # A run that is ended again may score the same version anew, on the rows of the comparisons in its origin. No other
-    # evaluation has the loss of training.
-    metrics = next((metrics for metrics in evidence.evaluations if "train.loss" in metrics), evidence.metrics)
+    trained = _select_trained(evidence)
+    later = evidence.evaluations
     found = [
-        _find_zero_score([evidence.metrics, *evidence.evaluations]),
-        _find_unbeaten_label(metrics, evidence.origin),
+        _find_zero_score(Scores(evidence.metrics), later),
+        _judge(_find_unbeaten_label, trained, later, lambda scores: MOST_FREQUENT_LABEL in scores.differences),
     ]
 
     # A job that prunes or quantizes gives up some of the score for a smaller model.
     is_compressed = evidence.origin.get("is_compressed", False)
     if not is_compressed:
-        found.append(_find_loss_against_base(metrics, evidence.origin))
+        main = _choose_main_metric([trained, *later])
+        found.append(_judge(_find_loss_against_base, trained, later, lambda scores: main in _get_base_deltas(scores)))
     if not is_compressed or evidence.replaces_compressed:
         found.append(_find_loss_against_production(evidence.change))
     return [*objections, *filter(None, found)]
 
 
-def _find_zero_score(measurements: Sequence[Metrics]) -> str | None:
-    """A 0 beside other values of the same score says more about its rows than about the version."""
-    scores = {name: value for metrics in reversed(measurements) for name, value in metrics.items()}
-    name = choose_headline_metric(scores)
+def _select_trained(evidence: Evidence) -> Scores:
+    """The scores of the last ending of the version's run. No other evaluation has the loss of training."""
+    ending = next((one for one in evidence.evaluations if "train.loss" in one.metrics), Scores(evidence.metrics))
+    return replace(ending, differences={**list_differences(ending.metrics, evidence.origin), **ending.differences})
+
+
+def _judge(
+    find: Callable[[Scores], str | None], trained: Scores, later: Sequence[Scores], compares: Callable[[Scores], bool]
+) -> str | None:
+    """The objection that `find` has to the training's scores. If they lack the comparison, or count seen rows, the
+    `later` evaluations stand in. All of those must object, since one may be of rows that the model is not meant for."""
+    objections = [find(scores) for scores in later if compares(scores)]
+    if not objections or (compares(trained) and not trained.has_seen_rows):
+        return find(trained)
+    return objections[0] if all(objections) else None
+
+
+def _choose_main_metric(measurements: Sequence[Scores]) -> str | None:
+    return choose_headline_metric({name: value for one in measurements[::-1] for name, value in one.metrics.items()})
+
+
+def _find_zero_score(registered: Scores, later: Sequence[Scores]) -> str | None:
+    """A 0 beside other values of the same score says more about its rows than about the version. A score of seen rows
+    is no such value."""
+    name = _choose_main_metric([registered, *later])
     if name is None or get_metric(name).better != "max":
         return None
-    if any(metrics.get(name) for metrics in measurements):
-        return None
-    return f"its {label_metric(name)} is 0"
+
+    values = [one.metrics[name] for one in later if name in one.metrics]
+    if name in registered.metrics and not (values and registered.has_seen_rows):
+        values.append(registered.metrics[name])
+    return None if any(values) else f"its {label_metric(name)} is 0"
 
 
-def _find_unbeaten_label(metrics: Metrics, origin: Mapping[str, Any]) -> str | None:
+def _find_unbeaten_label(scores: Scores) -> str | None:
     """With a rare label, a useful model may have a lower accuracy than a constant answer. Its macro F1 is higher."""
-    constant = origin.get("most_frequent_label", {})
-    names = [name for name in (ACCURACY, MACRO_F1) if name in metrics and name in constant]
-    if not names or any(metrics[name] > constant[name] + ROUNDING for name in names):
+    deltas = scores.differences.get(MOST_FREQUENT_LABEL, {})
+    if not deltas or any(one["delta"] > ROUNDING for one in deltas.values()):
         return None
-    scores = ", ".join(f"{label_metric(name)} {metrics[name]:.4g} against {constant[name]:.4g}" for name in names)
-    return f"it does not beat the {MOST_FREQUENT_LABEL}: {scores}"
+    described = ", ".join(_describe_scores(name, scores, one["delta"]) for name, one in sorted(deltas.items()))
+    return f"it does not beat the {MOST_FREQUENT_LABEL}: {described}"
 
 
-def _find_loss_against_base(metrics: Metrics, origin: Mapping[str, Any]) -> str | None:
-    name = choose_headline_metric(metrics)
-    if name is None or name not in origin.get("base_margins", {}) or _name_base(name) not in metrics:
-        return None
+def _find_loss_against_base(scores: Scores) -> str | None:
+    for name, one in _get_base_deltas(scores).items():
+        least_loss = -one["high"] if get_metric(name).better == "max" else one["low"]
+        if least_loss > ROUNDING:
+            described = _describe_scores(name, scores, one["delta"])
+            return f"it is worse than its base model, beyond the 95 % interval: {described}"
+    return None
 
-    base = metrics[_name_base(name)]
-    loss = base - metrics[name] if get_metric(name).better == "max" else metrics[name] - base
-    if not loss > origin["base_margins"][name] + ROUNDING:
-        return None
-    scores = f"{label_metric(name)} {metrics[name]:.4g} against {base:.4g}"
-    return f"it is worse than its base model, beyond the 95 % interval: {scores}"
+
+def _get_base_deltas(scores: Scores) -> Intervals:
+    return scores.differences.get(BASE_MODEL, {})
+
+
+def _describe_scores(name: str, scores: Scores, delta: float) -> str:
+    value = scores.metrics[name]
+    return f"{label_metric(name)} {value:.4g} against {value - delta:.4g}"
 
 
 def _find_loss_against_production(change: ScoreChange | None) -> str | None:
@@ -143,6 +173,36 @@ def describe_comparisons(details: ModelDetails, metrics: Metrics, scores: TaskSc
         "is_compressed": details.is_pruned or scheme not in (None, "merged"),
     }
     return {name: value for name, value in entries.items() if value}
+
+
+def list_differences(metrics: Metrics, comparisons: Mapping[str, Any]) -> dict[str, Intervals]:
+    """The entries of `describe_comparisons` as `Scores.differences`, the form in which an evaluation records them."""
+    constant = comparisons.get("most_frequent_label", {})
+    of_label = {name: {"delta": metrics[name] - value} for name, value in constant.items() if name in metrics}
+
+    of_base = {}
+    name = choose_headline_metric(metrics)
+    margins = comparisons.get("base_margins", {})
+    if name is not None and name in margins and _name_base(name) in metrics:
+        delta = metrics[name] - metrics[_name_base(name)]
+        of_base[name] = {"delta": delta, "low": delta - margins[name], "high": delta + margins[name]}
+    return {rival: deltas for rival, deltas in ((MOST_FREQUENT_LABEL, of_label), (BASE_MODEL, of_base)) if deltas}
+
+
+def compare_evaluated(metrics: Metrics, scores: TaskScores, base: Metrics, deltas: Intervals) -> dict[str, Intervals]:
+    """`list_differences` for a version in an evaluation job.
+
+    Args:
+        metrics: The version's metrics.
+        scores: Its scores of each row.
+        base: The metrics of its own base model. Empty if the job has not scored that.
+        deltas: The paired intervals of its scores minus those of `base`.
+    """
+    metrics = {**metrics, **{_name_base(name): value for name, value in base.items() if name.startswith("eval.")}}
+    comparisons = describe_comparisons(ModelDetails(deltas={"tuned": deltas}), metrics, scores)
+    if comparisons.get("most_frequent_label", {}).get(ACCURACY) == 1:  # nothing beats it on a file of one label
+        del comparisons["most_frequent_label"]
+    return list_differences(metrics, comparisons)
 
 
 def _score_most_frequent_label(scores: TaskScores) -> dict[str, float]:

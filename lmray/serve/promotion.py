@@ -12,10 +12,10 @@ from itertools import islice
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.evaluate.verdict import Evidence, Metrics, PromotionRefusedError, find_objections
+from lmray.evaluate.verdict import Evidence, PromotionRefusedError, find_objections
 from lmray.serve import promotion_warnings
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
-from lmray.store.artifacts.evaluations import Evaluations
+from lmray.store.artifacts.evaluations import Evaluations, Scores
 from lmray.store.artifacts.failed_checks import find_failed_check
 from lmray.store.artifacts.overview import MAX_EVALUATIONS, ScoreChange, check_name, compare_main_scores
 from lmray.store.artifacts.stages import check_stage, has_held
@@ -118,13 +118,13 @@ def propose_promotion(registry: Artifacts, ref: ArtifactRef | str, stage: str) -
     return ProposedPromotion(version, stage, held, scores, find_objections(evidence))
 
 
-def _read_evaluations(registry: Artifacts, version: Artifact) -> list[Metrics]:
-    """The metrics of the version in its latest evaluations, newest first, but for those of rows that it has seen."""
+def _read_evaluations(registry: Artifacts, version: Artifact) -> list[Scores]:
+    """The scores of the version's latest evaluations, newest first, but for those of rows that it has seen."""
     found = []
     try:
         for evaluation in islice(Evaluations(registry.store).of_version(version.ref), MAX_EVALUATIONS):
             if not evaluation.scores.has_seen_rows:
-                found.append(evaluation.metrics)
+                found.append(evaluation.scores)
     except (ArtifactError, PermissionError) as error:
         logger.warning("the verdict on %s may lack an evaluation: %s", version.ref, error)
     return found

@@ -56,7 +56,7 @@ class Scores:
     intervals: Intervals = field(default_factory=dict)
     differences: Mapping[str, Intervals] = field(default_factory=dict)
     """By the `NAME@VERSION` of a version that was scored on the same rows: the paired intervals of these scores minus
-    that version's scores."""
+    that version's scores. `lmray.evaluate.verdict` adds those from the base model and the most frequent label."""
 
     @property
     def has_seen_rows(self) -> bool:

@@ -31,7 +31,7 @@ from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.evaluate.score_digests import hash_loss, hash_scores
 from lmray.evaluate.scored_rows import list_tokenized_indices
-from lmray.evaluate.verdict import describe_comparisons
+from lmray.evaluate.verdict import describe_comparisons, list_differences
 from lmray.job import TrainJob
 from lmray.job.best_metric import find_task
 from lmray.models.chat import RECORDED_FIELDS
@@ -497,7 +497,8 @@ def _register(
         digests = candidate.origin.get("score_digests", {})
         if not Scores.from_version(version).has(Scores(scores, digests)):
             asked = make_digest(["ending", dump_for_run_key(job.evaluate)])
-            measured = Scores(scores, digests, candidate.origin.get("score_intervals", {}))
+            intervals = candidate.origin.get("score_intervals", {})
+            measured = Scores(scores, digests, intervals, list_differences(scores, candidate.origin))
             Evaluations(store).add(Evaluation.from_scores(version.ref, asked, measured, str(run_folder(job))))
     return version
 

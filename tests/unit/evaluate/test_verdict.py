@@ -6,8 +6,9 @@ import pytest
 
 from lmray.components.tasks.base import ScoredExample
 from lmray.components.tasks.macro_f1 import MacroF1
-from lmray.evaluate.verdict import Evidence, describe_comparisons, find_objections
+from lmray.evaluate.verdict import Evidence, compare_evaluated, describe_comparisons, find_objections
 from lmray.result_details import ModelDetails
+from lmray.store.artifacts.evaluations import Scores
 from lmray.store.artifacts.overview import MainScore, ScoreChange
 
 CONSTANT = {"most_frequent_label": {"eval.accuracy": 0.9, "eval.macro_f1": 0.47}}
@@ -35,10 +36,12 @@ def with_delta(metric: str, delta: float, margin: float, **fields) -> ModelDetai
         ({}, [{"eval.accuracy": 0.0}], True),
         ({"eval.accuracy": 0.0}, [{"eval.loss": 0.1}], True),
         ({"eval.accuracy": 0.8}, [{"eval.accuracy": 0.0}], False),
+        ({"eval.accuracy": 0.8, "data.seen_rows": 9}, [{"eval.accuracy": 0.0}], True),
+        ({"eval.accuracy": 0.8, "data.seen_rows": 9}, [{"eval.loss": 0.1}], False),
     ],
 )
 def test_only_a_main_score_that_is_always_0_counts(metrics, evaluations, is_refused):
-    assert bool(find_objections(Evidence(metrics, {}, evaluations))) == is_refused
+    assert bool(find_objections(Evidence(metrics, {}, [*map(Scores, evaluations)]))) == is_refused
 
 
 @pytest.mark.parametrize(
@@ -51,8 +54,34 @@ def test_either_score_may_beat_the_most_frequent_label(accuracy, macro_f1, is_re
 
 def test_only_a_later_ending_replaces_the_scores_that_are_compared():
     better = {"eval.accuracy": 0.99}
-    assert find_objections(Evidence({"eval.accuracy": 0.5}, CONSTANT, [better]))
-    assert not find_objections(Evidence({"eval.accuracy": 0.5}, CONSTANT, [better | {"train.loss": 1.0}]))
+    assert find_objections(Evidence({"eval.accuracy": 0.5}, CONSTANT, [Scores(better)]))
+    assert not find_objections(Evidence({"eval.accuracy": 0.5}, CONSTANT, [Scores(better | {"train.loss": 1.0})]))
+
+
+def evaluate(value: float, *, base: float, metric: str = "eval.f1") -> Scores:
+    deltas = with_delta(metric, value - base, 0.1).deltas["tuned"]
+    return Scores({metric: value}, differences=compare_evaluated({metric: value}, (), {metric: base}, deltas))
+
+
+def test_evaluations_stand_in_for_a_comparison_that_the_training_lacks():
+    bad = evaluate(0.3, base=0.7)
+    (objection,) = find_objections(Evidence({"eval.loss": 0.1}, {}, [bad]))
+    assert "f1 0.3 against 0.7" in objection
+    assert not find_objections(Evidence({}, {}, [bad, evaluate(0.9, base=0.7)]))
+    assert not find_objections(Evidence({"eval.f1": 0.9}, {}, [evaluate(3.0, base=2.0, metric="eval.loss")]))
+
+    trained = {"eval.f1": 0.9, "base.f1": 0.7}
+    origin = {"base_margins": {"eval.f1": 0.1}}
+    assert not find_objections(Evidence(trained, origin, [bad]))
+    assert find_objections(Evidence(trained | {"data.seen_rows": 9}, origin, [bad]))
+
+
+@pytest.mark.parametrize(("labels", "is_refused"), [("abbb", True), ("bbbb", False)])
+def test_an_evaluation_compares_with_the_most_frequent_of_several_labels(labels, is_refused):
+    rows = [ScoredExample(label, "b", {"accuracy": float(label == "b")}) for label in labels]
+    metrics = {"eval.accuracy": labels.count("b") / len(labels)}
+    differences = compare_evaluated(metrics, [(MacroF1(labels=("a", "b")), rows)], {}, {})
+    assert bool(find_objections(Evidence({}, {}, [Scores(metrics, differences=differences)]))) == is_refused
 
 
 def test_without_baselines_the_most_frequent_label_is_scored_as_its_task_would():
