@@ -225,8 +225,12 @@ def _collect_version_scores(
             deltas = details.deltas[second]
         else:
             deltas = deltas_json({"base": results[first].task_scores, "other": results[second].task_scores})["other"]
-        differences[second][versions[first]] = select_bounds(deltas)
-        differences[first][versions[second]] = negate_bounds(deltas)
+
+        # A rival's score of rows that it has seen decides nothing.
+        if not prepared.seen_rows.get(first):
+            differences[second][versions[first]] = select_bounds(deltas)
+        if not prepared.seen_rows.get(second):
+            differences[first][versions[second]] = negate_bounds(deltas)
 
     scores = {}
     for label in versions:

@@ -23,7 +23,7 @@ SEEN_ROWS = "data.seen_rows"
 """The metric of that name in `lmray.store.metrics.names`, which this package may not import."""
 _KEY_VERSION = re.compile(r"/\d+-(\w+)\.json$")
 Intervals = Mapping[str, Mapping[str, float]]
-"""By metric, a 95 % confidence interval: its `low` and `high`."""
+"""By metric, a 95 % confidence interval: its `low` and `high`. That of a difference has its `delta` too."""
 
 
 def is_score(metric: str) -> bool:
@@ -38,12 +38,14 @@ def make_digest(inputs: object) -> str:
 
 def select_bounds(intervals: Intervals) -> dict[str, dict[str, float]]:
     """What the registry keeps of the `intervals` or the `deltas` of a result."""
-    return {name: {"low": interval["low"], "high": interval["high"]} for name, interval in intervals.items()}
+    return {name: {key: one[key] for key in ("delta", "low", "high") if key in one} for name, one in intervals.items()}
 
 
 def negate_bounds(differences: Intervals) -> dict[str, dict[str, float]]:
     """The intervals of `differences`, as the other model sees them."""
-    return {name: {"low": -interval["high"], "high": -interval["low"]} for name, interval in differences.items()}
+    return {
+        name: {"delta": -one["delta"], "low": -one["high"], "high": -one["low"]} for name, one in differences.items()
+    }
 
 
 @dataclass(frozen=True)
@@ -55,7 +57,7 @@ class Scores:
     """The digest of each score, by metric. A score whose digest was not recorded has no entry."""
     intervals: Intervals = field(default_factory=dict)
     differences: Mapping[str, Intervals] = field(default_factory=dict)
-    """By the `NAME@VERSION` of a version that was scored on the same rows: the paired intervals of these scores minus
+    """By the `NAME@VERSION` of a version that was scored on the same rows: the intervals of these scores minus
     that version's scores. `lmray.evaluate.verdict` adds those from the base model and the most frequent label."""
 
     @property
@@ -141,10 +143,11 @@ class Evaluations:
         for key in reversed(list(self._store.list(f"artifacts/{name}/evaluations"))):
             yield self._read(key)
 
-    def of_version(self, ref: str) -> Iterator[Evaluation]:
+    def of_version(self, ref: str, *, oldest_first: bool = False) -> Iterator[Evaluation]:
         """The evaluations of the version `ref`, newest first. A record whose key names another version is not read."""
         name, _, digits = ref.partition("@")
-        for key in reversed(list(self._store.list(f"artifacts/{name}/evaluations"))):
+        keys = list(self._store.list(f"artifacts/{name}/evaluations"))
+        for key in keys if oldest_first else reversed(keys):
             named = _KEY_VERSION.search(key)
             if named is not None and named[1] != digits:
                 continue

@@ -137,6 +137,7 @@ def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> Sc
         return _show_side_by_side(None, [], new.ref, of_new)
 
     of_old = _read_measurements(store, old)
+    of_old += _recall_measurements(old.ref, of_old, of_new)
     comparisons = _list_comparisons(old.ref, of_old, new.ref, of_new)
     if not comparisons:
         return _show_side_by_side(old.ref, of_old, new.ref, of_new)
@@ -147,10 +148,28 @@ def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> Sc
 
 
 def _read_measurements(store: Store, version: Artifact) -> list[_Measurement]:
-    """The scores of the version's registration, and then those of its latest evaluations, newest first."""
-    evaluations = islice(Evaluations(store).of_version(version.ref), MAX_EVALUATIONS)
+    """The scores of the version's registration, and then those of its latest evaluations, newest first. Its first
+    evaluation is always among them, since that is where its training has compared it with production."""
+    evaluations = list(islice(Evaluations(store).of_version(version.ref), MAX_EVALUATIONS))
+    if len(evaluations) == MAX_EVALUATIONS:
+        evaluations += islice(Evaluations(store).of_version(version.ref, oldest_first=True), 1)
     evaluated = [_Measurement(evaluation.time, evaluation.scores) for evaluation in evaluations]
     return [_Measurement(0.0, Scores.from_version(version)), *evaluated]
+
+
+def _recall_measurements(
+    old_ref: str, of_old: Sequence[_Measurement], of_new: Sequence[_Measurement]
+) -> list[_Measurement]:
+    """The old version's scores that only the new version's differences still tell, after many later evaluations."""
+    known = {item for one in of_old for item in one.scores.digests.items()}
+    recalled = []
+    for one in of_new:
+        metrics = {}
+        for name, difference in one.scores.differences.get(old_ref, {}).items():
+            if "delta" in difference and (name, one.scores.digests.get(name)) not in known:
+                metrics[name] = one.scores.metrics[name] - difference["delta"]
+        recalled.append(_Measurement(one.time, Scores(metrics, one.scores.digests)))
+    return recalled
 
 
 def _list_comparisons(

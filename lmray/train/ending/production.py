@@ -134,7 +134,7 @@ def _compare(
 
     for metric in metrics:
         if not num_left_out and (stored := _find_stored(artifacts, production, metric, own.scores.digests)):
-            return _describe(metric, stored.scores, own.scores, None, num_left_out)
+            return _conclude(run, artifacts, version, production, metric, stored, own, num_left_out)
         if (task := _find_task(run.job, metric)) is not None:
             break
     else:
@@ -151,11 +151,31 @@ def _compare(
             raise ConfigError(production.ref, f"its {metric} is over other tokens, as with another tokenizer")
         after = _find_stored(artifacts, version, metric, digests) or _score(run, of_version, version, metric)
     before = _find_stored(artifacts, production, metric, digests) or _score(run, of_production, production, metric)
+    return _conclude(run, artifacts, version, production, metric, before, after, num_left_out)
 
-    paired = _pair(metric, before, after)
-    _record(run, artifacts, production, before.scores, metric, {version.ref: negate_bounds(paired)})
-    _record(run, artifacts, version, after.scores, metric, {production.ref: paired})
-    return _describe(metric, before.scores, after.scores, paired.get(metric), num_left_out)
+
+def _conclude(
+    run: TrainedRun,
+    artifacts: Artifacts,
+    version: Artifact,
+    production: Artifact,
+    metric: str,
+    before: Measured,
+    after: Measured,
+    num_left_out: int,
+) -> ComparedScore:
+    """Records the comparison. The record of `version` tells all of it, since production's history grows fast."""
+    old = before.scores.metrics[metric]
+    new = after.scores.metrics[metric]
+    paired = _pair(metric, before, after).get(metric)
+    interval = (paired["low"], paired["high"]) if paired else combine_intervals(metric, before.scores, after.scores)
+    difference = {} if interval is None else {metric: {"delta": new - old, "low": interval[0], "high": interval[1]}}
+
+    if before.rows:  # else its score is stored already
+        _record(run, artifacts, production, before.scores, metric, {version.ref: negate_bounds(difference)})
+    _record(run, artifacts, version, after.scores, metric, {production.ref: difference})
+    bounds = None if interval is None else list(interval)
+    return ComparedScore(metric=metric, production=old, tuned=new, interval=bounds, num_left_out=num_left_out)
 
 
 def _select_unseen_rows(run: TrainedRun, artifacts: Artifacts, production: Artifact, own: Scores) -> DatasetSplits:
@@ -268,16 +288,3 @@ def _record(
     intervals = {name: interval for name, interval in scores.intervals.items() if name == metric}
     compared = Scores({metric: scores.metrics[metric]}, {metric: scores.digests[metric]}, intervals, differences)
     Evaluations(artifacts.store).add(Evaluation.from_scores(version.ref, ASKED, compared, str(run_folder(run.job))))
-
-
-def _describe(
-    metric: str, before: Scores, after: Scores, paired: Mapping[str, float] | None, num_left_out: int
-) -> ComparedScore:
-    interval = combine_intervals(metric, before, after) if paired is None else (paired["low"], paired["high"])
-    return ComparedScore(
-        metric=metric,
-        production=before.metrics[metric],
-        tuned=after.metrics[metric],
-        interval=None if interval is None else list(interval),
-        num_left_out=num_left_out,
-    )

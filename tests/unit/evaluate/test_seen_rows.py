@@ -83,8 +83,12 @@ def test_no_score_counts_the_rows_of_a_version_or_of_its_parent(make_training, w
 
     *_, recorded = Evaluations(artifacts.store).history("faq")
     assert (recorded.version, recorded.metrics["data.seen_rows"]) == (version.ref, 14)
-    assert recorded.differences[first.artifact].keys() >= {"eval.loss"}
+    assert first.artifact not in recorded.differences
     assert not compare_main_scores(artifacts.store, artifacts.find(first.artifact), version).is_comparable
+
+    run_in_process(make_evaluation(targets, write(range(30, 36))))
+    *_, recorded = Evaluations(artifacts.store).history("faq")
+    assert recorded.differences[first.artifact]["eval.loss"].keys() == {"delta", "low", "high"}
 
 
 def test_a_training_needs_unseen_validation_rows_unless_it_asks_for_its_own(make_training, write):

@@ -79,6 +79,16 @@ def test_a_paired_interval_is_preferred_and_outlasts_the_checks_of_production(ri
     assert change.is_worse and change.interval == (-0.05, -0.01)
 
 
+def test_a_comparison_outlasts_the_checks_of_both_versions_on_other_rows(rivals):
+    old, new, add = rivals
+    add(old, 0.8, "rows")
+    add(new, 0.5, "rows", differences={old.ref: {"eval.accuracy": {"delta": -0.3, "low": -0.4, "high": -0.2}}})
+    for _ in range(MAX_EVALUATIONS):
+        add(old, 0.9, "traffic of production")
+        change = add(new, 0.9, "traffic of staging")
+    assert change.is_worse and change.old.value == pytest.approx(0.8)
+
+
 def test_the_newest_fair_comparison_decides(rivals):
     old, new, add = rivals
     add(old, 0.9, "first")

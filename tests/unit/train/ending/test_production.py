@@ -9,6 +9,7 @@ from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.job import TrainJob
 from lmray.launcher.summary import StoreAccess, summarize
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.evaluations import Evaluations
 from lmray.store.artifacts.overview import compare_main_scores
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import write_jsonl
@@ -85,7 +86,7 @@ def test_both_versions_are_scored_on_the_rows_that_neither_has_seen(first, train
     assert losses == pytest.approx([score["production"], score["tuned"]], rel=1e-5)
 
 
-def test_stored_scores_of_the_same_rows_are_reused(first, train, loaded):
+def test_stored_scores_of_the_same_rows_are_reused(first, train, artifacts, loaded):
     score = train("same", range(30, 40), range(20, 28)).details["production"]["score"]
     assert (score["production"], loaded) == (first.metrics["eval.loss"], [])
 
@@ -93,6 +94,10 @@ def test_stored_scores_of_the_same_rows_are_reused(first, train, loaded):
         result = train(name, trained, range(50, 58), tasks=["f1"])
         assert result.details["production"]["score"]["tuned"] == result.metrics["eval.f1"]
     assert loaded == [first.ref]
+
+    (recorded,) = Evaluations(artifacts.store).of_version(result.artifact)
+    assert "delta" in recorded.differences[first.ref]["eval.f1"]
+    assert len(list(Evaluations(artifacts.store).of_version(first.ref))) == 1
 
 
 def test_a_comparison_that_cannot_be_made_leaves_a_command(first, train, write, monkeypatch):
