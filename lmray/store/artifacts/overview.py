@@ -142,9 +142,24 @@ def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> Sc
     if not comparisons:
         return _show_side_by_side(old.ref, of_old, new.ref, of_new)
 
-    # A later look at the loss alone says nothing about the task's score, so it does not undo a worse score.
-    of_task = [change for change in comparisons if change.new is not None and not _is_loss(change.new.metric)]
-    return of_task[0] if of_task and of_task[0].is_worse else comparisons[0]
+    for index, change in enumerate(comparisons):
+        if change.is_worse and not any(_overturns(later, change) for later in comparisons[:index]):
+            return change
+    return comparisons[0]
+
+
+def _overturns(later: ScoreChange, worse: ScoreChange) -> bool:
+    """Whether a `later` comparison replaces one in which the new version was `worse`. A lesser metric says nothing about
+    that score, and neither do rows that are too few to rule out the earlier difference."""
+    assert later.new is not None and worse.new is not None and worse.old is not None and worse.interval is not None
+    if later.new.metric != worse.new.metric:
+        return list_validation_scores([worse.new.metric, later.new.metric])[0] == later.new.metric
+    if later.interval is None:
+        return False
+
+    low, high = later.interval
+    is_vaguer = high - low > worse.interval[1] - worse.interval[0]
+    return not (is_vaguer and low <= worse.new.value - worse.old.value <= high)
 
 
 def _read_measurements(store: Store, version: Artifact) -> list[_Measurement]:

@@ -108,6 +108,21 @@ def test_the_newest_fair_comparison_decides(rivals):
     assert (change.new.metric, change.is_worse) == ("eval.loss", False)
 
 
+def test_a_few_rows_or_a_lesser_score_do_not_undo_a_worse_score(rivals):
+    old, new, add = rivals
+    add(old, 0.9, "many")
+    add(new, 0.6, "many")
+
+    add(old, 0.5, "text", metric="eval.f1")
+    assert add(new, 0.5, "text", metric="eval.f1").is_worse
+    add(old, 0.75, "few", margin=0.25)
+    change = add(new, 0.5, "few", margin=0.25)
+    assert (change.new.value, change.is_worse) == (0.6, True)
+
+    add(old, 0.8, "enough", margin=0.1)
+    assert not add(new, 0.8, "enough", margin=0.1).is_worse
+
+
 def test_the_console_has_owners_scores_and_endpoints(tmp_path):
     store = open_store()
     version = add_version(store, tmp_path, "user:ann", metrics={"eval.accuracy": 0.9})
