@@ -26,6 +26,8 @@ ACCURACY = "eval.accuracy"
 MACRO_F1 = "eval.macro_f1"
 BASE_MODEL = "base model"
 """A key of `Scores.differences`, as `MOST_FREQUENT_LABEL` is."""
+UNQUANTIZED_SCHEMES = ("merged", "f32", "f16", "bf16")
+"""The values of `output.quantize` that only change the format, and so excuse no loss."""
 ROUNDING = 1e-9
 """Scores that differ by less are equal. The same score may have been summed in another order."""
 
@@ -170,7 +172,7 @@ def describe_comparisons(details: ModelDetails, metrics: Metrics, scores: TaskSc
     entries = {
         "most_frequent_label": {name: constant[name] for name in (ACCURACY, MACRO_F1) if name in constant},
         "base_margins": _measure_base_margins(details, metrics),
-        "is_compressed": details.is_pruned or scheme not in (None, "merged"),
+        "is_compressed": details.is_pruned or scheme not in (None, *UNQUANTIZED_SCHEMES),
     }
     return {name: value for name, value in entries.items() if value}
 

@@ -116,5 +116,6 @@ def test_a_smaller_model_may_lose_some_of_its_score_but_not_all(fields):
     assert find_objections(Evidence({}, origin, change=WORSE, replaces_compressed=True))
 
 
-def test_a_merge_is_no_compression():
-    assert judge(with_delta("eval.f1", -0.2, 0.1, quantize={"quantize": "merged"}), eval_f1=0.5, base_f1=0.7)
+@pytest.mark.parametrize("scheme", ["merged", "f32", "f16", "bf16"])
+def test_another_format_is_no_compression(scheme):
+    assert judge(with_delta("eval.f1", -0.2, 0.1, quantize={"quantize": scheme}), eval_f1=0.5, base_f1=0.7)
