@@ -149,8 +149,8 @@ def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> Sc
 
 
 def _overturns(later: ScoreChange, worse: ScoreChange) -> bool:
-    """Whether a `later` comparison replaces one in which the new version was `worse`. A lesser metric says nothing about
-    that score, and neither do rows that are too few to rule out the earlier difference."""
+    """Whether a `later` comparison replaces one in which the new version was `worse`. A lesser metric says nothing
+    about that score, and neither do rows that are too few to rule out the earlier difference."""
     assert later.new is not None and worse.new is not None and worse.old is not None and worse.interval is not None
     if later.new.metric != worse.new.metric:
         return list_validation_scores([worse.new.metric, later.new.metric])[0] == later.new.metric
@@ -181,7 +181,8 @@ def _recall_measurements(
     for one in of_new:
         metrics = {}
         for name, difference in one.scores.differences.get(old_ref, {}).items():
-            if "delta" in difference and (name, one.scores.digests.get(name)) not in known:
+            is_known = (name, one.scores.digests.get(name)) in known
+            if "delta" in difference and name in one.scores.metrics and not is_known:
                 metrics[name] = one.scores.metrics[name] - difference["delta"]
         recalled.append(_Measurement(one.time, Scores(metrics, one.scores.digests)))
     return recalled
@@ -224,14 +225,16 @@ def _find_shared_score(before: Scores, after: Scores) -> tuple[MainScore, MainSc
 def _find_paired_interval(
     old_ref: str, old: MainScore, new: MainScore, of_new: Sequence[_Measurement]
 ) -> tuple[float, float] | None:
-    """The interval from a row-by-row comparison of these scores. It outlasts a repeated evaluation of one version."""
+    """The narrowest recorded interval of these scores' difference, which is that of a row-by-row comparison if there
+    was one. It outlasts a repeated evaluation of one version."""
+    intervals = []
     for measurement in of_new:
         paired = measurement.scores.differences.get(old_ref, {}).get(new.metric)
         if paired is None or measurement.scores.digests.get(new.metric) != new.digest:
             continue
         if paired["low"] <= new.value - old.value <= paired["high"] and paired["low"] < paired["high"]:
-            return paired["low"], paired["high"]
-    return None
+            intervals.append((paired["low"], paired["high"]))
+    return min(intervals, key=lambda interval: interval[1] - interval[0], default=None)
 
 
 def combine_intervals(metric: str, before: Scores, after: Scores) -> tuple[float, float] | None:

@@ -74,6 +74,7 @@ def test_a_version_is_worse_only_beyond_the_interval_of_the_difference(rivals, m
 def test_a_paired_interval_is_preferred_and_outlasts_the_checks_of_production(rivals):
     old, new, add = rivals
     add(new, 0.77, "rows", differences={old.ref: {"eval.accuracy": {"low": -0.05, "high": -0.01}}})
+    add(new, 0.77, "rows", differences={old.ref: {"eval.accuracy": {"low": -0.1, "high": 0.04}}})
     for _ in range(MAX_EVALUATIONS + 1):
         change = add(old, 0.8, "rows")
     assert change.is_worse and change.interval == (-0.05, -0.01)
