@@ -7,7 +7,11 @@ from typing import NotRequired, TypedDict, cast
 from lmray.evaluate.headline import label_metric
 from lmray.evaluate.metric_table import format_delta
 from lmray.result_details import Details, TrainingDetails
+from lmray.store.artifacts.evaluations import make_digest
 from lmray.store.artifacts.overview import is_decline
+
+COMPARISON_SETTINGS = make_digest(["comparison with production"])
+"""Stands for the settings in the evaluations that a comparison records."""
 
 
 class ComparedScore(TypedDict):

@@ -11,12 +11,14 @@ import json
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Any
 
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.component_types import TASKS
 from lmray.errors import CapacityError, ConfigError, LmrayError, OutOfMemoryError
+from lmray.evaluate.production_report import COMPARISON_SETTINGS
 from lmray.evaluate.recheck import list_evaluations
 from lmray.evaluate.versions import get_artifact_ref, make_version_job
 from lmray.job import EvaluateJob, FederateJob, Job, PipelineJob, SweepJob, SynthesizeJob, TrainJob
@@ -36,8 +38,9 @@ from lmray.pipeline.rescoring import (
 )
 from lmray.programs import JobRunner
 from lmray.store.artifacts.artifact import Artifact, Artifacts
-from lmray.store.artifacts.evaluations import Scores, is_score
+from lmray.store.artifacts.evaluations import Evaluations, Scores, is_score
 from lmray.store.artifacts.fingerprints import has_fingerprints
+from lmray.store.artifacts.overview import MAX_EVALUATIONS
 from lmray.store.metrics.names import QUANTIZED_PREFIX, SEEN_ROWS, get_metric
 from lmray.store.storage.store import open_store
 from lmray.train.validation.method_scores import read_registered_scores
@@ -341,6 +344,8 @@ def _score_again(
     of_production = quantize_as_trained(evaluation, production) if as_trained else evaluation
     candidate = stored.candidate
     found = dict(stored.production)
+    if isinstance(job, TrainJob):
+        found |= _find_compared(job, production, candidate.digests, only=wanted - stored.by_group)
     found |= _find_evaluated(of_production, production, candidate.digests, only=wanted - stored.by_group)
     if wanted <= found.keys():
         return _Comparison(candidate, found)
@@ -439,6 +444,19 @@ def _find_evaluated(
     """The comparable scores that `score_version` has stored before."""
     job = make_version_job(evaluation, evaluation.targets[-1], production)
     return {name: value for name, value in _find_stored(job, production, digests).items() if name in only}
+
+
+def _find_compared(
+    job: TrainJob, production: Artifact, digests: Mapping[str, str], *, only: set[str]
+) -> dict[str, float]:
+    """The comparable scores that the ending of a training has measured. They are of the unquantized base model."""
+    if get_trained_quantization(production) is not None:
+        return {}
+    found: dict[str, float] = {}
+    for evaluation in islice(Evaluations(open_store(job.storage)).of_version(production.ref), MAX_EVALUATIONS):
+        if evaluation.asked == COMPARISON_SETTINGS:
+            found = evaluation.scores.select_comparable(digests) | found
+    return {name: value for name, value in found.items() if name in only}
 
 
 def _is_of_chosen_task(metric: str) -> bool:

@@ -23,7 +23,7 @@ from lmray.data.splitting.fingerprints import decode_fingerprints, find_seen
 from lmray.errors import CapacityError, ConfigError, LmrayError
 from lmray.evaluate.confidence import TaskScores, deltas_json, summarize_uncertainty
 from lmray.evaluate.prepare import PreparedEvaluation, open_target_model, prepare_evaluation
-from lmray.evaluate.production_report import ComparedScore, ProductionComparison
+from lmray.evaluate.production_report import COMPARISON_SETTINGS, ComparedScore, ProductionComparison
 from lmray.evaluate.program import score_targets
 from lmray.evaluate.result_cache import result_cache_path
 from lmray.evaluate.score_digests import hash_scores
@@ -38,7 +38,6 @@ from lmray.store.artifacts.evaluations import (
     Evaluations,
     Intervals,
     Scores,
-    make_digest,
     negate_bounds,
     select_bounds,
 )
@@ -51,8 +50,6 @@ from lmray.train.ending.finished import TrainedRun
 from lmray.train.model import free_memory
 from lmray.train.planning.seen_rows import find_seen_rows
 
-ASKED = make_digest(["comparison with production"])
-"""Stands for the settings in the evaluations that a comparison records."""
 logger = get_logger(__name__)
 
 
@@ -287,4 +284,6 @@ def _record(
     """Adds the compared score of `version` to its history, where a promotion finds it."""
     intervals = {name: interval for name, interval in scores.intervals.items() if name == metric}
     compared = Scores({metric: scores.metrics[metric]}, {metric: scores.digests[metric]}, intervals, differences)
-    Evaluations(artifacts.store).add(Evaluation.from_scores(version.ref, ASKED, compared, str(run_folder(run.job))))
+    Evaluations(artifacts.store).add(
+        Evaluation.from_scores(version.ref, COMPARISON_SETTINGS, compared, str(run_folder(run.job)))
+    )

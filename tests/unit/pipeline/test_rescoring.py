@@ -12,6 +12,7 @@ from lmray.job.stored import write_stored_job
 from lmray.pipeline.gates import evaluate_gates
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.evaluations import Evaluations
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.train.record import read_record
@@ -92,7 +93,9 @@ def test_production_is_scored_again_once_under_new_rules(tiny_model, tiny_data, 
         release("old", 1, {"promote": FORCE})
     release("new", 2, {})
     release("newer", 3, {})
-    assert ran == ["old.train", "new.train", "new.train.production", "newer.train"]
+    assert ran == ["old.train", "new.train", "newer.train"], "the gate takes the score from the training's ending"
+    store = open_store(str(tmp_path / "store"))
+    assert len(list(Evaluations(store).of_version(Artifacts(store).find("calls@production").ref))) == 1
 
 
 ORIGINS = {

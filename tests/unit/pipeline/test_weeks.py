@@ -8,6 +8,7 @@ import re
 import shlex
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from lmray.config.decode import with_overrides
 from lmray.context import LocalContext
 from lmray.data.examples import read_examples
 from lmray.evaluate.completions import completions_path
+from lmray.evaluate.program import score_targets
 from lmray.job import PipelineJob
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
@@ -72,8 +74,14 @@ class Weeks:
             )
         return path
 
+    def score_in_ending(self, prepared, worker):
+        role = "production" if self.production.ref in prepared.versions.values() else "candidate"
+        self.scored[role] = {read_number(row.prompt[0]["content"]) for row in prepared.held_out.examples}
+        return score_targets(prepared, worker)
+
     def run_job(self, job, **options):
-        result = run_in_process(job, **options)
+        with mock.patch("lmray.train.ending.production.score_targets", self.score_in_ending):
+            result = run_in_process(job, **options)
         if job.kind == "train":
             self.trained[result.artifact] = {
                 read_number(row.prompt[0]["content"]) for row in read_examples(job.data).train
