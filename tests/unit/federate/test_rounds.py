@@ -19,7 +19,7 @@ from lmray.models.tensors import load_tree
 from lmray.pipeline.rescoring import make_evaluation, read_scores, score_version
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
-from lmray.testing.jobs import curve, run_here
+from lmray.testing.jobs import curve, run_here, tiny_rows, write_jsonl
 from tests.support.in_process import run_in_process
 
 
@@ -81,8 +81,9 @@ def test_loss_falls_over_rounds(make, run):
 
 
 @pytest.mark.slow
-def test_a_gate_can_measure_the_score_on_shared_rows_again(make, run, tiny_data):
-    changes = {"output": {"artifact": "shared"}, "data__eval": {"split": None, "sources": [{"source": str(tiny_data)}]}}
+def test_a_gate_can_measure_the_score_on_shared_rows_again(make, run, tmp_path):
+    unseen = write_jsonl(tmp_path / "unseen.jsonl", [row | {"prompt": f"now {row['prompt']}"} for row in tiny_rows()])
+    changes = {"output": {"artifact": "shared"}, "data__eval": {"split": None, "sources": [{"source": str(unseen)}]}}
     job = make(count=2, rounds=1, job=changes)
     result, _ = run(job)
     version = Artifacts(open_store(job.storage)).find(result.artifact)
