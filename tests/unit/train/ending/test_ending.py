@@ -317,7 +317,7 @@ def test_ending_that_failed_after_registering_does_not_pass_a_newer_version(job,
 
 def test_same_weights_with_another_call_take_the_place_of_the_runs_earlier_version(job, run):
     artifacts = Artifacts(open_store(job().storage))
-    sampling = job(evaluate=EVALUATE | {"tasks": ["chrf"]})
+    sampling = job(evaluate=EVALUATE | {"tasks": ["chrf"], "temperature": 0.7})
     greedy = job(evaluate=EVALUATE | {"tasks": ["exact_match"]})
     first = run(sampling).artifact
     assert run(greedy).artifact == artifacts.find("router").ref != first
