@@ -47,6 +47,7 @@ from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
 from lmray.models.tensors import save_tensors
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.artifacts.fingerprints import get_fingerprints_key, read_model_fingerprints
 from lmray.store.storage.bucket_store import is_bucket_url
 from lmray.store.storage.files import build_once, folder_digests, sha256_json, write_json
 
@@ -88,6 +89,8 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
         raise ArtifactError(f"--name {request.name}", "names a version", allowed="a name without `@`")
     folder, origin, content = _fetch(request)
     ModelCall.from_folder(folder)  # refuses here a record that an endpoint could not read
+    # A run's result gets the rows of the versions that it continues too, since they do not become its parents.
+    fingerprints = b"".join(read_model_fingerprints(artifacts, folder))
     if MODULES in content.files:
         check_merged(folder, origin)
     pooling = find_pooling_task(folder) if content.kind == "model" else None
@@ -125,6 +128,8 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
         candidate = Candidate(files, content.kind, record, parents, origin={"source": origin})
         # The checks above have opened it, and no trainer has left outputs to compare.
         artifact = register_model(artifacts, request.name, candidate, NOT_COMPARED, link=False)
+    if fingerprints:
+        artifacts.store.put(get_fingerprints_key(artifact), fingerprints)
     return ImportResult(artifact, tuple(notes), pooling)
 
 

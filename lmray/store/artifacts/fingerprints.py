@@ -2,7 +2,7 @@
 
 They lie beside the version, so they are no part of its id, and no export has them. A file holds 8 bytes for each turn
 of the version's own training; see `lmray.data.splitting.fingerprints`. The registry keeps the versions that a version
-continues, so their fingerprints are not copied.
+continues, so their fingerprints are not copied, except to a version that is imported from a run's folder.
 """
 
 from __future__ import annotations

@@ -17,6 +17,8 @@ from lmray.models.importing import adapter as module
 from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.source import find_model
+from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE, get_fingerprints_key, read_model_fingerprints
+from lmray.store.run_folder import RunFolder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 
@@ -50,6 +52,26 @@ def test_reimport_gives_the_same_version(trained, adding, artifacts, tmp_path):
     first = adding(trained()).artifact
     copy = shutil.copytree(tmp_path / "made", tmp_path / "copy")
     assert adding(copy).artifact == first and len(artifacts.versions("outside")) == 1
+
+
+@pytest.mark.parametrize("kind", ["adapter", "model"])
+def test_result_of_a_run_keeps_the_rows_that_it_was_trained_on(kind, trained, adding, artifacts, tiny_model, tmp_path):
+    parent = adding(trained(), "parent").artifact
+    assert read_model_fingerprints(artifacts, parent.ref) == []
+    artifacts.store.put(get_fingerprints_key(parent), b"earlier.")
+
+    run = tmp_path / "run"
+    folder = trained(folder="run/adapter") if kind == "adapter" else shutil.copytree(tiny_model, run / "model")
+    RunFolder(run).write_result({"details": {"parents": [parent.ref]}})
+    (run / FINGERPRINTS_FILE).write_bytes(b"cut")
+    with pytest.raises(ArtifactError, match="is damaged"):
+        adding(folder)
+    assert not artifacts.store.list("artifacts/outside/versions")
+
+    (run / FINGERPRINTS_FILE).write_bytes(b"its own.")
+    version = adding(folder).artifact
+    shutil.rmtree(run)
+    assert read_model_fingerprints(artifacts, version.ref) == [b"its own.earlier."]
 
 
 def test_single_checkpoint_is_imported_and_of_several_the_last_is_suggested(trained, adding):
