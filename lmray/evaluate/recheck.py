@@ -94,7 +94,7 @@ def get_evaluation_statuses(job: EvaluateJob, *, now: float) -> list[EvaluationS
 def add_evaluation(job: EvaluateJob, target: Target, version: str, scores: Scores, *, run: str) -> None:
     """Adds the `scores` of `target`, which is `version`, to the artifact's history. A store that refuses this gets a
     warning, since whoever may only read the registry may still evaluate."""
-    evaluation = Evaluation.from_scores(version, _settings_digest(job, target), scores, run)
+    evaluation = _make_evaluation(job, target, version, scores, run)
     try:
         Evaluations(open_store(job.storage)).add(evaluation)
     except (OSError, LmrayError) as error:
@@ -126,7 +126,7 @@ def check_regressions(
     history = {name: evaluations.history(name) for name in names}  # before this run adds to them
     for target in targets:
         version = pinned_versions[target.label]
-        current = Evaluation.from_scores(version, _settings_digest(job, target), scores_by_label[target.label], run)
+        current = _make_evaluation(job, target, version, scores_by_label[target.label], run)
         _check_tolerances(job.tolerances, current.metrics)
 
         baseline = _find_baseline(job, target, current, history[version.partition("@")[0]], score)
@@ -181,6 +181,11 @@ def _pin_target(target: Target, version: str | None) -> Target:
     if target.adapter is not None:
         return target.model_copy(update={"adapter": version})
     return target.model_copy(update={"model": f"{ARTIFACT_PREFIX}{version}"})
+
+
+def _make_evaluation(job: EvaluateJob, target: Target, version: str, scores: Scores, run: str) -> Evaluation:
+    is_unquantized = job.model.quantization is None
+    return Evaluation.from_scores(version, _settings_digest(job, target), scores, run, is_unquantized=is_unquantized)
 
 
 def _settings_digest(job: EvaluateJob, target: Target) -> str:

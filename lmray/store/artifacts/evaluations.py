@@ -103,9 +103,13 @@ class Evaluation:
     """As in `Scores`."""
     check: Literal["passed", "failed", "accepted"] | None = None
     """The outcome, if the evaluation is a regression check. An acceptance is a copy of the check that has failed."""
+    is_unquantized: bool = False
+    """Whether the version is known to have run without `model.quantization`, which no digest tells."""
 
     @classmethod
-    def from_scores(cls, version: str, asked: str, scores: Scores, run: str) -> Evaluation:
+    def from_scores(
+        cls, version: str, asked: str, scores: Scores, run: str, *, is_unquantized: bool = False
+    ) -> Evaluation:
         return cls(
             version,
             asked,
@@ -114,6 +118,7 @@ class Evaluation:
             digests=scores.digests,
             intervals=scores.intervals,
             differences=scores.differences,
+            is_unquantized=is_unquantized,
         )
 
     @property

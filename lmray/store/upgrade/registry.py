@@ -94,7 +94,9 @@ def downgrade_evaluation(fields: Mapping[str, Any], key: str) -> dict[str, dict[
     """Returns the documents of format 0 for the evaluation at `key`, by their keys, in the order of writing."""
     record = dict(fields)
     digests = dict(record.pop("digests"))
-    digests[_LATER_FIELDS] = {name: record.pop(name) for name in ("intervals", "differences", "check")}
+    digests[_LATER_FIELDS] = {
+        name: record.pop(name) for name in ("intervals", "differences", "check", "is_unquantized")
+    }
 
     # The digests come first, so that no reader finds the record without them.
     return {_get_digests_key(key): digests, key: record}

@@ -59,6 +59,8 @@ class Measured:
 
     scores: Scores
     rows: TaskScores = ()
+    is_unquantized: bool = True
+    """False for the scores of an adapter on a quantized base model, which are not compared."""
 
 
 def compare_with_production(run: TrainedRun, version: Artifact, own: Measured) -> ProductionComparison | None:
@@ -129,8 +131,9 @@ def _compare(
     rows = _select_unseen_rows(run, artifacts, production, own.scores)
     num_left_out = len(run.prepared.scored_examples) - len(rows.eval)
 
+    is_own_comparable = own.is_unquantized and not num_left_out
     for metric in metrics:
-        if not num_left_out and (stored := _find_stored(artifacts, production, metric, own.scores.digests)):
+        if is_own_comparable and (stored := _find_stored(artifacts, production, metric, own.scores.digests)):
             return _conclude(run, artifacts, version, production, metric, stored, own, num_left_out)
         if (task := _find_task(run.job, metric)) is not None:
             break
@@ -142,7 +145,7 @@ def _compare(
     of_production = _prepare(run, version, production, task, rows)
     digests = _hash_score(of_production, metric)
     after = own
-    if own.scores.digests.get(metric) != digests[metric]:
+    if not own.is_unquantized or own.scores.digests.get(metric) != digests[metric]:
         of_version = _prepare(run, version, version, task, rows)
         if _hash_score(of_version, metric) != digests:
             raise ConfigError(production.ref, f"its {metric} is over other tokens, as with another tokenizer")
@@ -188,10 +191,11 @@ def _select_unseen_rows(run: TrainedRun, artifacts: Artifacts, production: Artif
 
 
 def _find_stored(artifacts: Artifacts, version: Artifact, metric: str, digests: Mapping[str, str]) -> Measured | None:
-    """The newest stored scores of `version` whose `metric` is of the rows that `digests` name."""
+    """The newest stored scores of `version` whose `metric` is of the rows that `digests` name. Those on a quantized
+    base model do not count, since that is not what endpoints serve."""
     evaluations = islice(Evaluations(artifacts.store).of_version(version.ref), MAX_EVALUATIONS)
-    stored = [evaluation.scores for evaluation in evaluations]
-    if version.scored_quantization is None:  # a quantized base model is not what endpoints serve
+    stored = [evaluation.scores for evaluation in evaluations if evaluation.is_unquantized]
+    if version.scored_quantization is None:
         stored.append(Scores.from_version(version))
 
     for scores in stored:
@@ -285,5 +289,7 @@ def _record(
     intervals = {name: interval for name, interval in scores.intervals.items() if name == metric}
     compared = Scores({metric: scores.metrics[metric]}, {metric: scores.digests[metric]}, intervals, differences)
     Evaluations(artifacts.store).add(
-        Evaluation.from_scores(version.ref, COMPARISON_SETTINGS, compared, str(run_folder(run.job)))
+        Evaluation.from_scores(
+            version.ref, COMPARISON_SETTINGS, compared, str(run_folder(run.job)), is_unquantized=True
+        )
     )

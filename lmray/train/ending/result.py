@@ -318,7 +318,7 @@ def _save_result(
         ref = artifact.ref
         metrics["model.bytes"] = artifact.num_bytes
         scores = Scores({} if details.has_quantized_scores else metrics, origin["score_digests"], tuned_intervals)
-        own = Measured(scores, _list_tuned_rows(run, evaluations, metrics))
+        own = Measured(scores, _list_tuned_rows(run, evaluations, metrics), _is_scored_unquantized(candidate))
         details = replace(details, production=compare_with_production(run, artifact, own) or {})
     elif run.ctx.uploads_checkpoints:
         write_json(folder / RESULT_DIGESTS, with_format({"files": folder_digests(folder / result_folder)}))
@@ -499,8 +499,16 @@ def _register(
             asked = make_digest(["ending", dump_for_run_key(job.evaluate)])
             intervals = candidate.origin.get("score_intervals", {})
             measured = Scores(scores, digests, intervals, list_differences(scores, candidate.origin))
-            Evaluations(store).add(Evaluation.from_scores(version.ref, asked, measured, str(run_folder(job))))
+            evaluation = Evaluation.from_scores(
+                version.ref, asked, measured, str(run_folder(job)), is_unquantized=_is_scored_unquantized(candidate)
+            )
+            Evaluations(store).add(evaluation)
     return version
+
+
+def _is_scored_unquantized(candidate: Candidate) -> bool:
+    """The version cannot tell this, since its record may be from an earlier ending."""
+    return candidate.to_artifact().scored_quantization is None
 
 
 # The scores by group of a training run.

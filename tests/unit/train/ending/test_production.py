@@ -6,14 +6,15 @@ from pathlib import Path
 import pytest
 
 from lmray.evaluate.command import EvaluateCommand, make_job
+from lmray.evaluate.recheck import add_evaluation
 from lmray.job import TrainJob
 from lmray.launcher.summary import StoreAccess, summarize
 from lmray.store.artifacts.artifact import Artifacts
-from lmray.store.artifacts.evaluations import Evaluations
+from lmray.store.artifacts.evaluations import Evaluations, Scores
 from lmray.store.artifacts.overview import compare_main_scores
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import write_jsonl
-from lmray.train.ending import production
+from lmray.train.ending import final_evaluation, production
 from tests.support.in_process import run_in_process
 
 
@@ -98,6 +99,29 @@ def test_stored_scores_of_the_same_rows_are_reused(first, train, artifacts, load
     (recorded,) = Evaluations(artifacts.store).of_version(result.artifact)
     assert "delta" in recorded.differences[first.ref]["eval.f1"]
     assert len(list(Evaluations(artifacts.store).of_version(first.ref))) == 1
+
+
+def test_no_score_on_a_quantized_base_model_is_reused(first, train, write, loaded):
+    job = make_job(EvaluateCommand([first.ref], "loss", [write(range(20, 28))]))
+    for quantization, loss in ((None, 7.0), ("nf4", 8.0)):
+        job = job.model_copy(update={"model": job.model.model_copy(update={"quantization": quantization})})
+        scores = Scores({"eval.loss": loss}, first.origin["score_digests"])
+        add_evaluation(job, job.targets[-1], first.ref, scores, run="")
+
+    score = train("same", range(30, 40), range(20, 28)).details["production"]["score"]
+    assert (score["production"], loaded) == (7.0, [])
+
+
+def test_a_result_that_was_scored_on_a_quantized_base_model_is_scored_again(
+    first, train, tiny_model, loaded, monkeypatch
+):
+    pytest.importorskip("bitsandbytes")
+    monkeypatch.setattr(final_evaluation, "_fits_unquantized", lambda run: False)
+    model = {"source": str(tiny_model), "dtype": "float32", "quantization": "int8"}
+    result = train("qlora", range(30, 40), range(20, 28), model=model)
+    score = result.details["production"]["score"]
+    assert (score["production"], loaded) == (first.metrics["eval.loss"], [result.artifact])
+    assert score["tuned"] != result.metrics["eval.loss"]
 
 
 def test_a_comparison_that_cannot_be_made_leaves_a_command(first, train, write, monkeypatch):
