@@ -53,7 +53,7 @@ NO_QUEUE: Any = None
 def register(registry: Artifacts, name: str, tag: str) -> Artifact:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "adapter_config.json").write_text(json.dumps([name, tag]))
-        ModelCall(system_message=tag).save(Path(folder))
+        ModelCall(decoding="greedy", system_message=tag).save(Path(folder))
         return registry.register(
             name, Path(folder), base={"source": "tiny"}, origin={"score_digests": {"eval.f1": tag}}
         )
@@ -142,10 +142,13 @@ def read_all(store: Store) -> dict[str, Any]:
     return {
         "versions": versions,
         "stages": registry.stage_history("faq"),
-        "calls": [ModelCall.from_artifact(registry, version) for version in versions],
+        # The last release's call has no `temperature`.
+        "calls": [{"temperature": None} | asdict(ModelCall.from_artifact(registry, version)) for version in versions],
         "verdicts": [read_verdicts(store, version) for version in versions],
         "evaluations": [
-            {name: getattr(one, name) for name in ("version", "asked", "metrics", "run", "worse", "time", "digests")}
+            {name: getattr(one, name) for name in ("version", "asked", "metrics", "run", "worse", "time")}
+            # The last release also finds today's new fields among the digests, and asks only for those of metrics.
+            | {"digests": {metric: one.digests[metric] for metric in one.metrics}}
             for one in Evaluations(store).history("faq")
         ],
         "served": list_served_versions(store),
