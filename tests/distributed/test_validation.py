@@ -20,7 +20,9 @@ PRUNE = {"name": "prune", "remaining": 0.7, "multiple_of": 8}
     ids=["pairs", "pruned without steps"],
 )
 def test_shards_give_the_values_of_one_worker(tiny_model, tmp_path, method, steps, metric):
-    rows = [make_row(method["name"], row, at) for at, row in enumerate(tiny_rows(28))]
+    # No prompt occurs twice, since a validation row that training has too is left out.
+    distinct = [row | {"prompt": f"{at} {row['prompt']}"} for at, row in enumerate(tiny_rows(28))]
+    rows = [make_row(method["name"], row, at) for at, row in enumerate(distinct)]
     data = write_jsonl(tmp_path / "rows.jsonl", rows)
     changes = {"method": method, "train__max_steps": steps, "data__eval": {"split": 0.25, "by": None}}
     one = tiny_job(tiny_model, data, tmp_path / "store", **changes)
