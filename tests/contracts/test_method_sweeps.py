@@ -50,7 +50,9 @@ def make_job(name, model, folder, *, num_rows=24, **changes):
     settings = RUN_SETTINGS.get(name, {})
     if name == "distill":
         settings = {"teacher": {"source": str(tiny_model_folder(folder / "teacher", seed=1))}}
-    rows = [make_row(name, row, at) for at, row in enumerate(tiny_rows(num_rows))]
+    # No prompt occurs twice, since a validation row that training has too is left out.
+    distinct = [row | {"prompt": f"{at} {row['prompt']}"} for at, row in enumerate(tiny_rows(num_rows))]
+    rows = [make_row(name, row, at) for at, row in enumerate(distinct)]
     data = write_jsonl(folder / "rows.jsonl", rows)
     return tiny_job(model, data, folder / "store", method={"name": name, **settings}, **changes)
 

@@ -19,6 +19,7 @@ from lmray.data.splitting.fingerprints import (
     join_fingerprints,
 )
 from lmray.evaluate.seen_rows import LEFT_OUT, ON_PURPOSE_HINT, drop_seen
+from lmray.inference.episodes.args import EpisodeArgs
 from lmray.job import TrainJob
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.fingerprints import read_model_fingerprints
@@ -78,6 +79,9 @@ def _names_training_data(job: TrainJob) -> bool:
 
 def _cannot_be_split(job: TrainJob, examples: DatasetSplits) -> bool:
     """Whether no split would have an unseen row, as when all rows are the same. The scores then gate nothing."""
+    # An environment makes its task from all columns of a row, so a few prompts may serve all rows.
+    if isinstance(job.method, EpisodeArgs) and job.method.environment:
+        return True
     split = job.data.eval
     return split is not None and split.split is not None and (split.by_content or len(examples.fingerprints) == 1)
 

@@ -133,6 +133,7 @@ def test_the_task_takes_the_methods_environment_and_repeats_on_an_engine(job, mo
 
     assert one.changed({"method.max_completion_length": 9}).evaluate.tasks[0].max_completion_length == 9
     fields = {name: dump(getattr(one, name)) for name in ("model", "data", "evaluate")} | {"storage": one.storage}
+    fields["data"]["score_seen_rows"] = True  # the rows share four prompts
     fields["evaluate"]["engine"] = {"name": "native", "max_length": 64}
     fields |= {"name": "again", "targets": [{"label": "base"}, {"label": "agent", "adapter": "agent"}]}
     details = run_in_process(decode(EvaluateJob, Document("test", fields))).details
