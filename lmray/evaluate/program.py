@@ -77,6 +77,7 @@ from lmray.models.pooling.head import DecisionHead
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.pooling.spec import read_pooling_spec, require_pooling_task
 from lmray.models.precision import resolve_dtype
+from lmray.models.saved import SavedBase
 from lmray.result_details import EvaluationDetails
 from lmray.scheduling.resources.hardware import limit_onednn_cache
 from lmray.store.artifacts.artifact import Artifact, Artifacts
@@ -246,7 +247,7 @@ def _has_own_base(prepared: PreparedEvaluation, label: str) -> bool:
     if base is None or base.adapter is not None or base.num_fewshot or label == "base":
         return False
     version = Artifacts(open_store(job.storage)).find(prepared.versions[label])
-    return version.base.get("digest") == prepared.models["base"].digest
+    return SavedBase.from_artifact(version).digest == prepared.models["base"].digest
 
 
 def _set_aside_earlier(job: EvaluateJob, storage: RunStorage) -> None:
