@@ -65,7 +65,7 @@ def test_a_run_that_loses_says_so_and_its_next_command_runs(job, tmp_path):
     registry = Artifacts(open_store())
     shown = format_version(registry, read_version_facts(registry, registry.find("router"))).splitlines()
     scores = f"accuracy {result.metrics['eval.accuracy']:.4g} against 1, on 24 unseen rows"
-    assert f"baseline  worse than the linear classifier: {scores}" in shown[:4]
+    assert f"baseline  worse than the linear classifier: {scores}" in shown[: shown.index("")]
 
     first = read_suspect_labels(run_folder(job))[0]
     assert first.file.endswith("train.jsonl")
