@@ -88,7 +88,7 @@ def _cannot_be_split(job: TrainJob, examples: DatasetSplits) -> bool:
 
 def _list_own_fingerprints(job: TrainJob, examples: DatasetSplits) -> np.ndarray:
     """The fingerprints of the training rows. Empty if the reader has found none of them in the validation set."""
-    if not examples.findings["overlap"]:
+    if not examples.findings.get("overlap"):
         return NO_FINGERPRINTS
     if not job.method.reserved_fraction and not searches_training_rows(job):
         return examples.fingerprints

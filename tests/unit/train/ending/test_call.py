@@ -139,7 +139,7 @@ def test_the_rows_and_the_tasks_decide_the_call(workspace):
 def test_the_published_turn_has_the_layout_of_the_trained_turn(workspace, mapping, columns, layout):
     first, second, answer = columns
     rows = [row | {first: "Classify it.", second: row["text"], answer: row["team"], "rejected": "no"} for row in ROWS]
-    call = workspace.describe("joined", rows=rows, mapping=mapping)
+    call = workspace.describe("joined", rows=rows, mapping=mapping, data__score_seen_rows=True)
     assert call.make_request("joined")["messages"] == [{"role": "user", "content": layout}]
 
 
@@ -261,7 +261,7 @@ def test_an_evaluation_gives_rows_the_trained_message(workspace, run, caplog):
     assert prepare(MAPPING) == prepare(MAPPING | {"system": None}) == {SYSTEM}
     assert "system message" not in caplog.text
     prepare(MAPPING | {"system": None}, targets=[{"label": "a", "adapter": "app", "num_fewshot": 1}])
-    assert "6 of the 6" in caplog.text and SYSTEM not in caplog.text
+    assert "3 of the 3" in caplog.text and SYSTEM not in caplog.text
 
 
 def test_batches_supply_the_system_message(workspace, run):
