@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lmray.api.runner.downloads import DOWNLOAD, FETCH_RECIPE, suggest_direct_access
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import CLIENT, AsJson, Yes, confirm_removal, emit, format_table, print_stderr
 from lmray.cli.owners import CONFIRM_RESTART, confirm_archiving
@@ -142,6 +141,7 @@ def download(
     """Copy files of a run to this machine; from a cluster, up to 8 GiB at once.
 
     best.yaml or job.yaml comes with its uploaded data and plug-ins, so that it runs again."""
+    from lmray.api.runner.downloads import DOWNLOAD, suggest_direct_access
     from lmray.launcher import run_download
     from lmray.store.metrics.display import display_progress
     from lmray.store.storage.parcel import stage_files
@@ -285,9 +285,10 @@ def confirm_restart(runs: list[str], restart: bool = False, store: StoreOption =
     confirm_archiving(runs, store, restart=restart)
 
 
-@app.command(FETCH_RECIPE, hidden=True)
+@app.command("fetch-recipe", hidden=True)
 def fetch_recipe(reference: str, store: StoreOption = None) -> None:
     """Send the recipe of a version, with its uploaded data, to `lmray submit artifact:NAME@VERSION`."""
+    from lmray.api.runner.downloads import DOWNLOAD, FETCH_RECIPE
     from lmray.launcher import remake
 
     to_client = DOWNLOAD.get()

@@ -258,7 +258,7 @@ def test_a_reranker_without_a_query_to_rank_is_refused_before_training(models, t
 
 
 def test_a_reranker_that_was_split_by_row_does_not_resume(models, tmp_path, monkeypatch):
-    job = make_job(models["reranker"], tmp_path, make_judgments())
+    job = make_job(models["reranker"], tmp_path, make_judgments()).changed({"data.score_seen_rows": True})
     with monkeypatch.context() as earlier:
         earlier.setattr("lmray.train.planning.pooling.read_retrieval_examples", lambda data, **_: split_by_row(data))
         run_here(job, tmp_path / "scratch", stop_at=1)

@@ -257,14 +257,14 @@ def numbers(rows_in: dict[str, str]) -> set[int]:
 
 def test_held_out_rows_are_excluded_from_training_and_search(job, tmp_path):
     """A separate evaluation file may repeat training rows."""
-    rows = tiny_rows(40)
-    held = write_jsonl(tmp_path / "held.jsonl", [rows[3], rows[17], {"prompt": "new?", "completion": "yes"}])
+    rows = tiny_rows(40)  # the first 16 prompts come again with other answers, and so would count as seen
+    held = write_jsonl(tmp_path / "held.jsonl", [rows[16], rows[17], {"prompt": "new?", "completion": "yes"}])
     own = [{"source": str(held), "assistant_only_loss": False}]
     eval_of = {"data.eval.split": None, "data.eval.by": None, "data.eval.sources": own}
     one = job().changed(eval_of)
     prepared = prepare_training(one)
     places = {example.where for part in (prepared.train, prepared.search) for example in part.examples}
-    assert len(places) == 38 and not any(place.endswith((":4", ":18")) for place in places)
+    assert len(places) == 38 and not any(place.endswith((":17", ":18")) for place in places)
     assert any("2 training rows are also in" in line for line in make_plan(one).warnings)
     all_held = one.changed({"data.eval.sources": [dump(one.data.train[0])]})
     with pytest.raises(DataError, match="every training row is also"):
