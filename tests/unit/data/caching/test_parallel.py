@@ -190,7 +190,7 @@ def test_small_data_starts_no_pool(tmp_path):
 def test_check_samples_until_the_data_is_cached(tmp_path, tiny_model, monkeypatch):
     monkeypatch.setattr(sampling, "SAMPLE_SHARDS", 15)
     job = tiny_job(tiny_model, write_jsonl(tmp_path / "x.jsonl", make_rows(1200)), tmp_path / "store")
-    job = job.changed({"train.max_steps": None})
+    job = job.changed({"train.max_steps": None, "data.score_seen_rows": True})  # the prompts repeat
     with sampling.sample_large_data():
         sampled = make_plan(job)
     exact = make_plan(job)
