@@ -116,8 +116,8 @@ def test_a_killed_removal_is_finished(removal, by_gc, original, tmp_path, monkey
 
 def check_nothing_is_half_removed(root: Path, original: Path, whole: Path) -> None:
     for folder in ("runs/a", "runs/b"):
-        assert list_files(root / folder) - {".lock", ".writer.lock"} in (
-            list_files(original / folder),
+        assert list_files(root / folder) - set(LOCKS) in (
+            list_files(original / folder) - set(LOCKS),
             list_files(whole / folder),
         )
 
