@@ -26,7 +26,7 @@ from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.serve.promotion_warnings import list_promotion_warnings
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.leases import LeaseHolder
-from lmray.store.audit.log import record
+from lmray.store.artifacts.verdicts import Verdict, record_verdict
 from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.pooling_models import add_head, save_model
@@ -199,7 +199,7 @@ def test_generated_job_promotes_neither_a_refused_version_nor_a_colleagues_unles
     for seed, (name, owner) in enumerate(owners.items()):
         monkeypatch.setenv("LMRAY_ACTOR", owner)
         train(seed, name=name)
-    record(registry.store, "gate.fail", registry.find("refused").ref, pipeline="release", step="evaluate")
+    record_verdict(registry.store, registry.find("refused").ref, Verdict("release", "evaluate", passed=False))
 
     [(_, adapters)] = Endpoint().describe().values()
     assert adapters.keys() == owners.keys()
