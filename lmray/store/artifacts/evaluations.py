@@ -152,7 +152,10 @@ class Evaluations:
         """The evaluations of the version `ref`, newest first. A record whose key names another version is not read."""
         name, _, digits = ref.partition("@")
         keys = list(self._store.list(f"artifacts/{name}/evaluations"))
-        for key in keys if oldest_first else reversed(keys):
+        if not oldest_first:
+            keys.reverse()
+
+        for key in keys:
             named = _KEY_VERSION.search(key)
             if named is not None and named[1] != digits:
                 continue
