@@ -55,7 +55,7 @@ from lmray.launcher.resumption import (
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.on_ray.connection.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
-from lmray.on_ray.jobs.py_modules import restore_modules
+from lmray.on_ray.jobs.py_modules import WITHHELD_KEY, restore_modules
 from lmray.on_ray.jobs.queue import RETRIES_KEY
 from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.jobs.submission import ENTRYPOINT, RUN_VARIABLES, Run, index_by_number, list_jobs
@@ -372,6 +372,7 @@ def _make_submission(
     record: JobRecord, job_files: JobFiles, folder: Path, store: Store, address: str | None
 ) -> tuple[str, RuntimeEnv]:
     """The entrypoint and the runtime environment of a job whose files have been restored into `folder`."""
+    _check_has_modules(record, job_files.runtime_env)
     given = _select_missing(record, resolve_runtime_env(address=address), job_files.runtime_env)
     _warn_of_withheld(record, job_files.runtime_env, given)
     if "image_uri" in given and job_files.files:
@@ -393,6 +394,14 @@ def _make_submission(
     environment["working_dir"] = str(folder)
     environment["env_vars"] = variables
     return apply_runtime_env(given, _make_entrypoint(record, job_files), environment)
+
+
+def _check_has_modules(record: JobRecord, stored: Mapping[str, Any]) -> None:
+    """Without its own modules, the job would import whatever the nodes have under their names."""
+    if any(key in stored and stored[key] is None for key in ("py_modules", WITHHELD_KEY)):
+        found = "its `py_modules` are not in the store, since they were too large, or their URI has a secret"
+        hint = "submit it again with them; it goes on from its checkpoint"
+        raise ConfigError(f"job `{record.id}`", found, hint=hint)
 
 
 def _select_missing(record: JobRecord, given: RuntimeEnv, stored: Mapping[str, Any]) -> RuntimeEnv:

@@ -311,6 +311,14 @@ def test_remote_modules_come_back_and_a_lost_image_is_named(world, capsys):
     assert "image_uri" not in world.submitted[0].env and "image_uri" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("key", ["py_modules", "uploaded py_modules"])
+def test_a_job_is_not_resumed_without_its_modules(world, key):
+    world.add("a", JobFiles("kind: train", runtime_env={key: None}))
+    assert world.resume_lost() == []
+    (outcome,) = world.outcomes
+    assert "py_modules" in outcome.error.found and "submit it again" in outcome.error.hint
+
+
 def test_uploaded_modules_are_uploaded_again(world):
     world.add("a", JobFiles("kind: train", {"lmray-py-modules/helpers/__init__.py": b""}))
     world.resume_lost()
