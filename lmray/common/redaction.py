@@ -5,7 +5,7 @@ stay as they are even if they look like a token. Neither is for users' rows and 
 
 The URL of a data source may have a secret anywhere, so it is replaced by a short form with its host, a digest and its
 file name: `https://host/redacted-0123456789abcdef/rows.jsonl`. `lmray.store.storage.urls` leads back to the whole URL.
-The URL of a server, such as `engine.url`, gets that form too, unless its path has only plain words.
+The URL of a server, such as `engine.url`, gets that form too, unless its path has only the usual words of an API.
 """
 
 from __future__ import annotations
@@ -69,7 +69,8 @@ _DATA_FILE = re.compile(
 _URL_PARTS = re.compile(r"(?P<scheme>[\w+.-]+)://(?P<login>[^/?#]*@)?(?P<host>[^\s/?#]*)(?P<path>[^?#;]*)(?P<rest>.*)")
 SERVER_SECTIONS = ("engine", "server", "rewards")
 """The fields of a job below which a `url` names a server."""
-_PLAIN_PATH = re.compile(r"(?:/+(?:[a-z]{1,12}|v\d{1,2}(?:alpha|beta)?))*/*")
+# Any other word may be a password.
+_PLAIN_PATH = re.compile(r"(?:/+(?:api|openai|inference|chat|completions|score|rewards?|v\d{1,2}(?:alpha|beta)?))*/*")
 # In a text, the row number of `URL:12` and punctuation are no part of the URL. In backticks, it may have spaces.
 _WEB_URL = re.compile(
     r"(?<=`)https?://[^`\n]+(?=`)"
@@ -104,8 +105,8 @@ def shorten_url(source: str) -> str:
 
 
 def shorten_server_url(url: str) -> str:
-    """Returns the short form of a server's URL if that may hold a secret: a login, a query, or a path other than short
-    lowercase words and versions, such as `/openai/v1`."""
+    """Returns the short form of a server's URL if that may hold a secret: a login, a query, or a path other than the
+    usual words of an API, such as `/openai/v1`."""
     parts = _URL_PARTS.fullmatch(url)
     if parts is None or (_PLAIN_PATH.fullmatch(parts["path"]) and not parts["login"] and not parts["rest"]):
         return url

@@ -95,6 +95,12 @@ def test_a_password_with_slashes_is_told_from_a_port_and_a_path():
     assert redact_urls(urls) == urls
 
 
+@pytest.mark.parametrize("path", ["/swordfish/v1", "/api/swordfish", "/v1/swordfish/"])
+def test_a_password_of_one_word_in_a_servers_path_is_hidden(path):
+    job = {"engine": {"url": f"https://host{path}"}}
+    assert "swordfish" not in str([shorten_urls(job), redact_urls(job)])
+
+
 def test_names_and_other_urls_stay(monkeypatch):
     monkeypatch.setenv("DB_PASSWORD", "production")
     urls = ["http://host:80/v1?max_tokens=5", "abfss://container@account/a", "https://${LOGIN}@host", "s3://b/a@1"]
