@@ -24,7 +24,8 @@ KEYS_PER_REMOVAL = 500
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _INPUT_KEY = re.compile(rf"{job_files.INPUTS_FOLDER}/[0-9a-f]{{2}}/[0-9a-f]{{64}}")
 _JOB_FOLDER = re.compile(rf"{job_files.FOLDER}/\d{{8}}T\d{{12}}-[^/]*")
-_JOB_NAMES = (job_files.JOB_FILE, RunFolder.JOB, "best.yaml", RECIPE_PATTERN)
+_TEAM_JOBS = ("teams/*/fine-tuning/*.json", "teams/*/validations/*.json", "teams/*/batches/*.json")
+_JOB_NAMES = (job_files.JOB_FILE, RunFolder.JOB, "best.yaml", RECIPE_PATTERN, *_TEAM_JOBS)
 """The patterns of the files that hold a stored job."""
 _JOB_FILES = (job_files.JOB_FILE, job_files.MANIFEST_FILE, job_files.LOG_FILE)
 
@@ -194,7 +195,8 @@ def remove_jobs(
     uploads = [key for key in garbage.inputs if _is_unneeded_upload(key, needed_uploads)]
     inputs = _drop_referenced(store, uploads, store.list(job_files.FOLDER))
     if urls := [key for key in garbage.inputs if not _INPUT_KEY.fullmatch(key)]:
-        holders = [key for folder in (job_files.FOLDER, RUNS_FOLDER, "artifacts") for key in store.list(folder)]
+        folders = (job_files.FOLDER, RUNS_FOLDER, "artifacts", "endpoints")
+        holders = [key for folder in folders for key in store.list(folder)]
         inputs += list_unused_urls(store, [*urls, *holders], _JOB_NAMES)
     _remove_keys(store, inputs)
     return JobGarbage(removed, files, {key: garbage.inputs[key] for key in inputs}, garbage.kept)

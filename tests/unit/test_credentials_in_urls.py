@@ -43,6 +43,8 @@ from tests.unit.cli.conftest import cli  # noqa: F401  a fixture
 from tests.unit.federate.conftest import run as federate  # noqa: F401  a fixture
 from tests.unit.generate.teacher import Teacher, make_job, read_rows
 from tests.unit.models.hub import standing_in
+from tests.unit.teams import endpoints
+from tests.unit.teams.batches.conftest import create_batch, queue  # noqa: F401  a fixture
 from tests.unit.teams.console.views import connect_views
 
 MARKER = "made0up0marker"
@@ -364,4 +366,30 @@ def test_federation(training, server, find_leaks, federate):  # noqa: F811
     job = decode_kind("federate", job=trained, sites=sites, rounds=1, local_steps=2, plan=None)
 
     assert run_tracked(job, lambda job: federate(job)[0]).artifact
+    assert find_leaks() == []
+
+
+@pytest.mark.slow
+def test_the_jobs_and_batches_of_teams(tiny_model, tmp_path, server, find_leaks, queue, cli):  # noqa: F811
+    store = open_store()
+    method = {"max_completion_length": 2, "rewards": [{"name": "endpoint", "url": server.sign("score")}]}
+    section = {"by_method": {"reinforcement": {"method": method}}}
+    job = endpoints.make_job(tiny_model, tmp_path / "endpoint", storage=store.location, **section)
+    grader = {"type": "string_check", "name": "a", "input": "{{ sample.output_text }}", "operation": "eq"}
+    settings = {"grader": grader | {"reference": "a"}, "hyperparameters": {"n_epochs": 1, "batch_size": 8}}
+
+    with endpoints.serve_here(job, queue) as endpoint:
+        rows = [{"messages": row["messages"][:1]} for row in endpoints.chat_rows(10)]
+        file = endpoint.upload(endpoints.to_jsonl(rows))
+        created = endpoint.create(training_file=file, method={"type": "reinforcement", "reinforcement": settings})
+        assert cli("gc", "--older-than", "0", "--yes").code == 0  # the waiting job still needs its URL
+        endpoint.poll(), queue.run_pending(), endpoint.poll()
+        finished = endpoint.client().fine_tuning.jobs.retrieve(created.json()["id"])
+    assert finished.status == "succeeded", finished.error
+
+    engine = server.make_engine() | {"url": f"http://{server.url.partition('@')[2]}/gate/{MARKER}", "max_adapters": 1}
+    with endpoints.serve_here(job.changed({"engine": engine}), queue) as endpoint:
+        batch = create_batch(endpoint)
+        endpoint.poll(), queue.run_pending(), endpoint.poll()
+        assert endpoint.client().batches.retrieve(batch.id).request_counts.completed == 1
     assert find_leaks() == []

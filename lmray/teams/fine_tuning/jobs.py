@@ -18,6 +18,7 @@ from lmray.scheduling.resources.child import open_child
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import sha256_json
+from lmray.store.storage.urls import store_urls
 from lmray.teams.dispatcher import Repeat
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.teams.fine_tuning.record import FineTuningRecord, Validation
@@ -71,7 +72,7 @@ class FineTuningJobs:
             team=team,
             fingerprint=sha256_json(request.model_dump(mode="json")),
             request=request,
-            template=template,
+            template=store_urls(template, self._teams.store),
             placement=self._plan.placement,
             max_adapter_bytes=base.max_adapter_bytes,
             base=parent and base_name,

@@ -26,6 +26,7 @@ from lmray.serve.prepare import find_merged_source
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import open_store
+from lmray.store.storage.urls import store_urls
 from lmray.teams.batch_record import (
     BatchError,
     BatchRecord,
@@ -79,6 +80,7 @@ class _BatchRoutes:
             check_task(route, next((task for task, path in ROUTES.items() if path == request.endpoint), None))
         plan = self._plans[route.model.name]
         assert plan.fine_tuning is not None
+        job = await call(make_batch_job, route, plan, request.endpoint)
         record = BatchRecord(
             id=BatchRecord.make_id(),
             team=team,
@@ -87,7 +89,7 @@ class _BatchRoutes:
             request=request,
             model=model,
             usage_model=route.label,
-            job=await call(make_batch_job, route, plan, request.endpoint),
+            job=await call(store_urls, job, self._teams.store),
             placement=plan.fine_tuning.placement,
         )
         repeat = Repeat.from_headers(http.headers)

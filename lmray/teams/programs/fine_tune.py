@@ -27,6 +27,7 @@ from lmray.store.audit.usage import Usage, close_job_usage
 from lmray.store.runs.storage import make_run_storage
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import open_store
+from lmray.store.storage.urls import store_urls
 from lmray.teams.files import FileRecord
 from lmray.teams.fine_tuning.objects import METRIC_NAMES, read_steps, select_metrics
 from lmray.teams.fine_tuning.record import FineTuningRecord, JobError, Validation
@@ -66,6 +67,7 @@ def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _val
         # `should_run` reads the record again. If the job has ended meanwhile, its files may be deleted by now.
         if not attempt.should_run and attempt.record.is_finished:
             return
+        validation = validation.model_copy(update={"job": store_urls(validation.job, store)})
         store.put(record.get_validation_key(attempt.endpoint), validation.encode())
 
     attempt.update(partial(_record_validation, validation=validation))
