@@ -155,9 +155,9 @@ def clean_stdout(enabled: bool) -> AbstractContextManager[object]:
 
 def format_yaml(value: object) -> str:
     """`value`, made of JSON types, as YAML in the style of a job file."""
-    import yaml
+    from lmray.config.writer import to_yaml
 
-    return yaml.safe_dump(value, allow_unicode=True, sort_keys=False, width=110).rstrip()
+    return to_yaml(value, width=110).rstrip()
 
 
 @contextmanager

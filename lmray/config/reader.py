@@ -25,6 +25,7 @@ CHECK = "check indentation, brackets and quotes"
 MAX_BYTES = 2**20
 MAX_NODES = 100_000
 MAX_DEPTH = 64
+FLOAT = re.compile(r"^[-+]?(?:\d+\.\d*|\.\d+|\d+(?=[eE]))(?:[eE][-+]?\d+)?$")
 _SEPARATING = re.compile(r"^[ \t]*(?:#.*)?$|\S.*", re.MULTILINE)
 """Blank lines, comments, and what follows a line's indentation."""
 
@@ -49,11 +50,7 @@ _Loader.yaml_implicit_resolvers = {
 }
 _Loader.add_implicit_resolver("tag:yaml.org,2002:int", re.compile(r"^[-+]?(?:0|[1-9]\d*)$"), list("-+0123456789"))
 _Loader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile(r"^(?:true|false|True|False)$"), list("tTfF"))
-_Loader.add_implicit_resolver(
-    "tag:yaml.org,2002:float",
-    re.compile(r"^[-+]?(?:\d+\.\d*|\.\d+|\d+(?=[eE]))(?:[eE][-+]?\d+)?$"),
-    list("-+.0123456789"),
-)
+_Loader.add_implicit_resolver("tag:yaml.org,2002:float", FLOAT, list("-+.0123456789"))
 
 
 class Reading(NamedTuple):

@@ -9,7 +9,7 @@ from typing import Any
 import yaml
 
 from lmray.config import Config, Document, with_overrides
-from lmray.config.reader import parse_value
+from lmray.config.reader import FLOAT, parse_value
 from lmray.config.tree import get_value
 from lmray.errors import ConfigError
 
@@ -44,6 +44,18 @@ def _is_plain(value: str) -> bool:
 
 
 _Dumper.add_representer(str, _represent_str)
+
+
+class _BlockDumper(yaml.SafeDumper):
+    """Also quotes a string such as `12e3`, which is text to PyYAML and a number to `reader`."""
+
+
+_BlockDumper.add_implicit_resolver("tag:yaml.org,2002:float", FLOAT, list("-+.0123456789"))
+
+
+def to_yaml(tree: object, *, width: int | None = None) -> str:
+    """`tree` (JSON types) as a file that both `reader` and plain PyYAML read back unchanged."""
+    return yaml.dump(tree, Dumper=_BlockDumper, allow_unicode=True, sort_keys=False, width=width)
 
 
 def to_inline_yaml(value: object) -> str:

@@ -21,6 +21,7 @@ from lmray.config.annotations import Place, join_place, walk_fields
 from lmray.config.decode import open_sections
 from lmray.config.plugins import DIGEST_KEY, find_plugins
 from lmray.config.tree import get_value, remove_value
+from lmray.config.writer import to_yaml
 from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.job.base import Job
 from lmray.store.run_folder import RunFolder
@@ -78,7 +79,7 @@ class StoredJob:
 
     def to_yaml(self) -> str:
         record = with_format({**self.values, WRITTEN_KEY: list(self.written)})
-        return yaml.safe_dump(record, sort_keys=False, allow_unicode=True)
+        return to_yaml(record)
 
 
 def _list_written_places(job: Config) -> list[Place]:

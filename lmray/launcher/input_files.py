@@ -8,13 +8,12 @@ from collections.abc import Sequence
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
-import yaml
-
 from lmray.config import dump_written
 from lmray.config.paths import is_relative, list_paths
 from lmray.config.plugin_source import find_source, list_files
 from lmray.config.plugins import Plugin, check_source
 from lmray.config.uploaded import find_uploaded_root
+from lmray.config.writer import to_yaml
 from lmray.job import Job
 from lmray.job.local_files import list_uploaded_inputs
 from lmray.job.stored import StoredJob
@@ -23,7 +22,7 @@ from lmray.launcher.state import JobFiles
 
 def format_job(job: Job) -> str:
     """Returns `job` as the text of a self-contained job file."""
-    return yaml.safe_dump(dump_written(job), allow_unicode=True, sort_keys=False)
+    return to_yaml(dump_written(job))
 
 
 def _format_record(job: Job) -> str:

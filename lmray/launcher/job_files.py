@@ -74,7 +74,9 @@ def _change_urls(text: str, change: Callable[[Any], Any]) -> str:
         return text
     import yaml
 
-    return yaml.safe_dump(change(yaml.safe_load(text)), sort_keys=False, allow_unicode=True)
+    from lmray.config.writer import to_yaml
+
+    return to_yaml(change(yaml.safe_load(text)))
 
 
 def restore_job_files(store: Store, record: JobRecord, target: Path) -> JobFiles:

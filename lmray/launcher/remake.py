@@ -12,13 +12,12 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any, TypeVar
 
-import yaml
-
 from lmray.common.redaction import REDACTED, SHORT_URL
 from lmray.config.paths import exists_in
 from lmray.config.places import cache_root
 from lmray.config.reader import parse_value
 from lmray.config.tree import get_value
+from lmray.config.writer import to_yaml
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import Job
 from lmray.job.inputs import ARTIFACT_PREFIX, VERSION_DIGITS, Input
@@ -135,7 +134,7 @@ def write_job_file(fetched: Path, overrides: Sequence[str], folder: Path) -> Pat
             _write_value(job, key, Input(key, recorded.source, "artifact").pin(recorded.digest))
 
     write_atomic(folder / EXPECTED_FILE, json.dumps({"recipe": recipe.to_json(), "overridden": overridden}))
-    write_atomic(folder / JOB_FILE, yaml.safe_dump(job, sort_keys=False, allow_unicode=True))
+    write_atomic(folder / JOB_FILE, to_yaml(job))
     return folder / JOB_FILE
 
 

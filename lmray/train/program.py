@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import cast
 
 import torch
-import yaml
 
 from lmray.common.redaction import redact_urls
 from lmray.components.adapters.lora import Lora
 from lmray.components.methods._pooling import PoolingMethod
 from lmray.components.trackers.base import TrackedRun
 from lmray.config import dump
+from lmray.config.writer import to_yaml
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
 from lmray.evaluate.groups import has_same_groups
@@ -684,7 +684,7 @@ def _make_trained_model(trainer: Trainer, recovery: Recovery | None) -> TrainedM
 
 
 def _to_yaml(job: TrainJob) -> str:
-    return yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True)
+    return to_yaml(dump(job))
 
 
 def _reopen_run(job: TrainJob, plan: TrainPlan, folder: Path) -> None:
