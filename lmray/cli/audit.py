@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
@@ -16,6 +15,7 @@ import typer
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, emit, format_table, print_stderr
 from lmray.cli.targets import print_store
+from lmray.common.units import parse_seconds
 from lmray.errors import ConfigError, LmrayError
 
 app = typer.Typer(help="Audit log: who changed what and when, and usage per key and model. Alone: `list`.")
@@ -143,10 +143,8 @@ def _parse_time(option: str, text: str, time_of_day: timedelta) -> str:
     from lmray.store.audit.log import format_time
 
     try:
-        if age := re.fullmatch(r"(\d+)([mhd])", text):
-            return format_time(
-                datetime.now(UTC) - timedelta(minutes=int(age[1]) * {"m": 1, "h": 60, "d": 1440}[age[2]])
-            )
+        if (age_s := parse_seconds(text)) is not None:
+            return format_time(datetime.now(UTC) - timedelta(seconds=age_s))
         moment = datetime.fromisoformat(text) + (time_of_day if len(text) <= len("2027-01-31") else timedelta())
         return format_time(moment if moment.tzinfo else moment.replace(tzinfo=UTC))
     except (ValueError, OverflowError):

@@ -13,6 +13,7 @@ from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, emit, format_table, print_stderr
 from lmray.cli.remote import StoreAddress, call_on_cluster, check_cluster_path
 from lmray.cli.targets import print_store
+from lmray.common.units import parse_seconds
 from lmray.errors import ConfigError, did_you_mean
 
 if TYPE_CHECKING:
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
 
 app = typer.Typer(help="API keys of endpoints: create, list and revoke them.", no_args_is_help=True)
 EXPIRY_FORMATS = "a duration like 30m, 12h, 90d; 2027-01-31, the end of that day; 2027-01-31T14:00. UTC by default"
-UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 RATE_LIMITS = ("requests_per_minute", "max_concurrent_requests", "tokens_per_minute", "tokens_per_day")
 KeyName = Annotated[str, typer.Argument(metavar="NAME", help="The key's name in logs, metrics and the audit log.")]
 Count = int | None
@@ -251,8 +251,8 @@ def _parse_expiry(text: str, now: datetime) -> datetime:
 
 
 def _parse_time(text: str, now: datetime) -> datetime:
-    if duration := re.fullmatch(r"(\d+)([smhd])", text):
-        return now + timedelta(seconds=int(duration[1]) * UNIT_SECONDS[duration[2]])
+    if (duration_s := parse_seconds(text)) is not None:
+        return now + timedelta(seconds=duration_s)
 
     moment = datetime.fromisoformat(text)
     if len(text) <= len("2027-01-31"):

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
+UNIT_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+
 
 def human_bytes(num_bytes: float) -> str:
     """`1536` -> `1.5 KiB`."""
@@ -30,3 +34,9 @@ def human_seconds(seconds: float) -> str:
         return f"{minutes} min {rest:02d} s"
     hours, minutes = divmod(minutes, 60)
     return f"{hours} h {minutes:02d} min"
+
+
+def parse_seconds(text: str) -> float | None:
+    """`90m` or `1.5 h` -> `5400.0`; None if `text` is no duration."""
+    match = re.fullmatch(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)", text)
+    return None if match is None else float(match[1]) * UNIT_SECONDS[match[2]]

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from lmray.common.units import human_seconds
+from lmray.common.units import human_seconds, parse_seconds
 from lmray.components.methods.prune import Prune
 from lmray.components.pruning.depth import count_retained_layers
 from lmray.config import Document, decode, dump, dump_written
@@ -398,6 +397,6 @@ def _parse_budget(budget: str | None) -> tuple[int | None, float | None]:
         return None, None
     if budget.isdecimal() and int(budget) > 1:
         return int(budget), None
-    if not (match := re.fullmatch(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)", budget)):
+    if (seconds := parse_seconds(budget)) is None:
         raise ConfigError("--budget", f"is `{budget}`", allowed="2 or more trials, or a time such as 90m, 2h or 1d")
-    return None, float(match[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86400}[match[2][0]]
+    return None, seconds

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.common.units import human_bytes, human_count, human_seconds
+from lmray.common.units import human_bytes, human_count, human_seconds, parse_seconds
 
 
 @pytest.mark.parametrize(
@@ -44,3 +44,10 @@ def test_counts(value, text):
 )
 def test_seconds(value, text):
     assert human_seconds(value) == text
+
+
+def test_a_duration_is_one_number_with_its_unit():
+    durations = {"45s": 45, "90m": 5400, "90 min": 5400, "1.5h": 5400, "7d": 604_800, "0s": 0}
+    assert {text: parse_seconds(text) for text in durations} == durations
+    for text in ("", "8", "h", "-1h", "1h30m", "5ms", "1M", "2 months", "2027-01-31", "20270131"):
+        assert parse_seconds(text) is None
