@@ -29,11 +29,24 @@ from lmray.models.pooling.spec import PoolingSpec
 from lmray.serve.http.gateway import GatewaySettings, make_app
 
 if TYPE_CHECKING:
+    from tenacity import AsyncRetrying
     from transformers import PreTrainedTokenizerBase
 
 BACKOFF_S = (1.0, 5.0, 15.0, 45.0)
 """Backoff before each retry against an overloaded server."""
 NO_TIMEOUT_S = 1e9
+
+
+def retry_while_overloaded() -> AsyncRetrying:
+    """The attempts at one request: a further attempt follows each pause of BACKOFF_S."""
+    from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_attempt, wait_chain, wait_fixed
+
+    return AsyncRetrying(
+        retry=retry_if_exception_type(CapacityError),
+        wait=wait_chain(*map(wait_fixed, BACKOFF_S)),
+        stop=stop_after_attempt(len(BACKOFF_S) + 1),
+        reraise=True,
+    )
 
 
 def is_row_error(error: LmrayError, engine: Engine) -> bool:
@@ -122,20 +135,22 @@ class _EngineBackend:
         """An error that ends the run. The gateway turns it into a response, which must not become an output line."""
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        pauses_s = iter(BACKOFF_S)
-        has_started = False
-        while True:
-            try:
-                async with aclosing(self._engine.submit(replace(request, adapter=self._adapter))) as events:
-                    async for event in events:
-                        has_started = True
-                        yield event
-                return
-            except LmrayError as error:
-                if has_started or not isinstance(error, CapacityError) or (pause_s := next(pauses_s, None)) is None:
-                    self.failure = self.failure if is_row_error(error, self._engine) else error
-                    raise
-            await asyncio.sleep(pause_s)
+        try:
+            events, first = await retry_while_overloaded()(self._start, request)
+            async with aclosing(events):
+                if first is not None:
+                    yield first
+                async for event in events:
+                    yield event
+        except LmrayError as error:
+            if not is_row_error(error, self._engine):
+                self.failure = error
+            raise
+
+    async def _start(self, request: Request) -> tuple[AsyncGenerator[TokenEvent, None], TokenEvent | None]:
+        """Submits `request`, and awaits its first event. A later retry would repeat the text so far."""
+        events = self._engine.submit(replace(request, adapter=self._adapter))
+        return events, await anext(events, None)
 
     async def adapters(self) -> tuple[str, ...]:
         return ()

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 from typing import Any
 
 from lmray.data.chat.control_tokens import decode_visible
 from lmray.data.prompts import PromptRow
-from lmray.errors import CapacityError, DataError, LmrayError
+from lmray.errors import DataError, LmrayError
 from lmray.generate.limits import tokenize_prompt
 from lmray.generate.plan import (
     GeneratePlan,
@@ -25,7 +25,7 @@ from lmray.generate.plan import (
     resolve_engine,
 )
 from lmray.generate.requests import RequestFile
-from lmray.generate.responder import BACKOFF_S, Responder, is_row_error
+from lmray.generate.responder import Responder, is_row_error, retry_while_overloaded
 from lmray.generate.server_worker import ServerWorker
 from lmray.generate.shards import OutputRow, ShardRecord, ShardStore
 from lmray.generate.tool_calls import Tools, make_call_parser
@@ -143,7 +143,9 @@ class GenerateWorker:
                 for index in range(self._job.sampling.n)
             ]
             tools = item.prompt.tools if isinstance(self._job, SynthesizeJob) else None
-            results = await gather_or_cancel(self._complete_with_retry(request, form, tools) for request in requests)
+            results = await gather_or_cancel(
+                retry_while_overloaded()(self._complete, request, form, tools) for request in requests
+            )
         except LmrayError as error:
             if not is_row_error(error, self._engine):
                 raise
@@ -151,16 +153,6 @@ class GenerateWorker:
         choices = [{"index": index, **choice} for index, (choice, _) in enumerate(results)]
         usage = {"prompt_tokens": len(ids), "completion_tokens": sum(count for _, count in results)}
         return output | {"choices": choices, "usage": usage, "error": None}
-
-    async def _complete_with_retry(
-        self, request: Request, form: ResponseFormat | None, tools: Tools | None
-    ) -> tuple[dict[str, Any], int]:
-        """Completes `request` as `_complete` does, with backoff while the server is overloaded."""
-        for pause_s in BACKOFF_S:
-            with suppress(CapacityError):
-                return await self._complete(request, form, tools)
-            await asyncio.sleep(pause_s)
-        return await self._complete(request, form, tools)
 
     async def _complete(
         self, request: Request, form: ResponseFormat | None, tools: Tools | None

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import os
 import socket
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -168,16 +167,16 @@ def is_unknown_job(error: RemoteError) -> bool:
 def start_job(client: JobSubmissionClient, **options: Any) -> None:
     """Calls `client.submit_job`, and retries while a starting cluster has no job agent. Raises RemoteError if the
     cluster is too old for the kind of job that the metadata names."""
+    from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
+
     if (response := query_dashboard(client, VERSIONS_PATH)) is not None:
         kind = options.get("metadata", {}).get("lmray.kind")
         check_versions(client.get_address(), response["data"], kind)
 
-    deadline = time.monotonic() + AGENT_TIMEOUT_S
-    while True:
-        try:
-            client.submit_job(**options)
-            return
-        except RuntimeError as error:
-            if private.NO_JOB_AGENT_TEXT not in str(error) or time.monotonic() > deadline:
-                raise
-            time.sleep(RETRY_INTERVAL_S)
+    retrying = Retrying(
+        retry=retry_if_exception(lambda error: private.NO_JOB_AGENT_TEXT in str(error)),
+        wait=wait_fixed(RETRY_INTERVAL_S),
+        stop=stop_after_delay(AGENT_TIMEOUT_S),
+        reraise=True,
+    )
+    retrying(client.submit_job, **options)

@@ -206,6 +206,7 @@ def is_within(url: str, address: str) -> bool:
 
 def _retry(request: Callable[[], Response]) -> Response:
     """Repeats a request that an ingress has cut off or could not pass on, as happens whenever it is reloaded."""
+    # Remote commands get here also on a cluster of the previous release, which lacks tenacity.
     for pause_s in RETRY_PAUSES_S:
         try:
             response = request()

@@ -1,4 +1,7 @@
-"""Retry with exponential backoff, for a bounded time, while storage is full or unavailable."""
+"""Retry with exponential backoff, for a bounded time, while storage is full or unavailable.
+
+It does without tenacity: the commands on the store also run on a cluster of the previous release, which lacks it.
+"""
 
 from __future__ import annotations
 

@@ -133,6 +133,19 @@ def test_following_ends_for_an_unknown_job_and_after_a_long_outage(serve, monkey
         list(run.follow())
 
 
+def test_waiting_counts_only_the_polls_that_are_missed_in_a_row(serve, monkeypatch):
+    monkeypatch.setattr(submission, "MAX_MISSED_POLLS", 2)
+    server = serve()
+    run = Run("big", connect(server.url))
+    missed = (500, {}, "broken")
+    server.replies["/big"] = [missed, missed, describe_job("RUNNING"), missed, missed, describe_job("SUCCEEDED")]
+    assert run.wait() == "succeeded"
+
+    server.replies["/big"] = [missed, missed, missed, describe_job("SUCCEEDED")]
+    with pytest.raises(RemoteError, match="broken"):
+        run.wait()
+
+
 def test_saved_headers_go_with_every_request_and_to_no_other_address(serve):
     server = serve()
     other = serve()

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, RemoteError
-from lmray.generate import worker as worker_module
+from lmray.generate import responder
 from lmray.generate.plan import make_plan, output_folder, prepare_generation
 from lmray.generate.program import generate_in_process, load_finished_result
 from lmray.generate.worker import GenerateWorker
@@ -270,7 +270,7 @@ def failing(monkeypatch):
                 yield event
 
         monkeypatch.setattr(NativeEngine, "submit", submit_or_fail)
-        monkeypatch.setattr(worker_module, "BACKOFF_S", (0.0, 0.0))
+        monkeypatch.setattr(responder, "BACKOFF_S", (0.0, 0.0))
 
     return failing
 

@@ -223,7 +223,7 @@ def test_other_filters_reuse_the_completions_and_other_prompts_do_not(synthesis,
     ids=["429", "timeout", "broken JSON"],
 )
 def test_a_failing_teacher_ends_the_run_and_nothing_is_lost(synthesis, teacher, monkeypatch, failure, error, text):
-    monkeypatch.setattr("lmray.generate.worker.BACKOFF_S", (0.0,))
+    monkeypatch.setattr("lmray.generate.responder.BACKOFF_S", (0.0,))
     job, healthy = synthesis(), teacher.reply
     if failure is HANG:  # the healthy requests come first, so that none has the short timeout
         teacher.reply = lambda prompt: Response("down", 500) if topic_of(prompt) == "badge" else healthy(prompt)
@@ -239,7 +239,7 @@ def test_a_failing_teacher_ends_the_run_and_nothing_is_lost(synthesis, teacher, 
 
 
 def test_a_brief_overload_is_retried(synthesis, teacher, monkeypatch):
-    monkeypatch.setattr("lmray.generate.worker.BACKOFF_S", (0.0,))
+    monkeypatch.setattr("lmray.generate.responder.BACKOFF_S", (0.0,))
     healthy = teacher.reply
     teacher.reply = lambda prompt: Response("busy", 429) if teacher.prompts.count(prompt) == 1 else healthy(prompt)
     assert len(read_rows(run_in_process(synthesis()))) == 5 and len(teacher.prompts) == 10
