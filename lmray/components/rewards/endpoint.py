@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import httpx
 from pydantic import Field, field_validator
@@ -18,12 +18,17 @@ from lmray.common.redaction import shorten_server_url
 from lmray.components.rewards.base import Reward, RewardFn, RewardInput, score_in_batches
 from lmray.config import HoldsPath
 from lmray.errors import RemoteError
-from lmray.inference.engines._remote.server import read_api_key
+from lmray.inference.engines._remote.server import parse_retry_after, read_api_key
+
+if TYPE_CHECKING:
+    from tenacity import RetryCallState
 
 MAX_ATTEMPTS = 5
 INITIAL_BACKOFF_S = 0.5
 """Delay before the first retry; it doubles each time."""
 RETRYABLE_STATUSES = (429, 500, 502, 503, 504)
+MAX_RETRY_AFTER_S = 300.0
+"""If the service asks for a longer wait, the run ends rather than hold its workers."""
 
 
 class Endpoint(Reward):
@@ -83,16 +88,42 @@ class Endpoint(Reward):
 
 
 def _send_with_retry(send: Callable[[], httpx.Response], url: str) -> httpx.Response:
-    """Sends a request, retrying while the server is busy or unreachable. Raises RemoteError if it stays unreachable."""
-    for attempt in range(MAX_ATTEMPTS):
-        try:
-            response = send()
-        except httpx.HTTPError as error:
-            if attempt == MAX_ATTEMPTS - 1:
-                problem = f"is not responding: {type(error).__name__}: {error}".rstrip(": ")
-                raise RemoteError(url, problem, hint="rerun the command once it is reachable") from None
-        else:
-            if response.status_code not in RETRYABLE_STATUSES or attempt == MAX_ATTEMPTS - 1:
-                return response
-        time.sleep(INITIAL_BACKOFF_S * 2**attempt)
-    raise AssertionError
+    """Sends a request, retrying while the server is busy or unreachable. Raises RemoteError if it stays unreachable, or
+    asks for too long a wait."""
+    from tenacity import Retrying, retry_if_exception_type, stop_after_attempt
+
+    def send_once() -> httpx.Response:
+        response = send()
+        if response.status_code in RETRYABLE_STATUSES:
+            response.raise_for_status()
+        return response
+
+    # A transport that retries, such as that of httpx-retries, would make httpx ignore the environment's proxy.
+    retrying = Retrying(
+        retry=retry_if_exception_type(httpx.HTTPError),
+        wait=lambda state: _choose_pause(state, url),
+        stop=stop_after_attempt(MAX_ATTEMPTS),
+        reraise=True,
+    )
+    try:
+        return retrying(send_once)
+    except httpx.HTTPStatusError as error:
+        return error.response
+    except httpx.HTTPError as error:
+        problem = f"is not responding: {type(error).__name__}: {error}".rstrip(": ")
+        raise RemoteError(url, problem, hint="rerun the command once it is reachable") from None
+
+
+def _choose_pause(state: RetryCallState, url: str) -> float:
+    """The backoff, or the response's `Retry-After` if that is longer."""
+    assert state.outcome is not None
+    error = state.outcome.exception()
+    backoff_s = INITIAL_BACKOFF_S * 2 ** (state.attempt_number - 1)
+    if not isinstance(error, httpx.HTTPStatusError):
+        return backoff_s
+
+    asked_s = parse_retry_after(error.response.headers.get("retry-after", ""), now=time.time())
+    if asked_s > MAX_RETRY_AFTER_S:
+        found = f"HTTP {error.response.status_code}: asks to wait for {asked_s:.0f} s"
+        raise RemoteError(url, found, allowed=f"up to {MAX_RETRY_AFTER_S:g} s", hint="rerun the command after the wait")
+    return max(backoff_s, asked_s)

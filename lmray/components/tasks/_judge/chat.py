@@ -7,9 +7,7 @@ import os
 import re
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from email.utils import mktime_tz, parsedate_tz
 
 from lmray.common.logs import get_logger
 from lmray.common.redaction import list_header_secrets, shorten_server_url
@@ -28,6 +26,7 @@ from lmray.inference.engines._remote.server import (
     Response,
     ServerAddress,
     ServerClient,
+    parse_retry_after,
     read_api_key,
     translate_status,
 )
@@ -253,14 +252,6 @@ class ChatJudge:
 
     async def close(self) -> None:
         await self._client.close()
-
-
-def parse_retry_after(value: str, *, now: float) -> float:
-    """The seconds of a header `Retry-After`, which holds a number or a date; 0 for anything else."""
-    with suppress(ValueError):
-        return max(0.0, float(value))
-    date = parsedate_tz(value)
-    return 0.0 if date is None else max(0.0, mktime_tz(date) - now)
 
 
 def get_token_limit(body: Mapping[str, object]) -> int | None:

@@ -17,6 +17,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Literal
@@ -372,6 +373,14 @@ def translate_status(status: int, content: bytes, url: str) -> LmrayError:
         case 429 | 503:
             return CapacityError(SERVER, f"is overloaded: {message}", hint="retry in a moment")
     return RemoteError(shown, f"HTTP {status}: {message}")
+
+
+def parse_retry_after(value: str, *, now: float) -> float:
+    """The seconds of a header `Retry-After`, which holds a number or a date; 0 for anything else."""
+    with suppress(ValueError):
+        return max(0.0, float(value))
+    date = parsedate_tz(value)
+    return 0.0 if date is None else max(0.0, mktime_tz(date) - now)
 
 
 def _get_choice(response: dict[str, Any]) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import traceback
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from threading import Thread
 
@@ -117,10 +118,12 @@ def scorer():
         def do_POST(self):
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             server.requests.append((self.headers.get("Authorization"), body))
-            status, reply = server.replies.pop(0) if server.replies else (200, None)
+            status, reply, *retry_after = server.replies.pop(0) if server.replies else (200, None)
             rewards = {"rewards": [float(len(one["answer"])) for one in body["answers"]]}
             content = json.dumps(rewards if reply is None else reply).encode()
             self.send_response(status)
+            for value in retry_after:
+                self.send_header("Retry-After", value)
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()
             self.wfile.write(content)
@@ -130,7 +133,7 @@ def scorer():
 
     server = HTTPServer(("127.0.0.1", 0), Scorer)
     server.requests, server.replies = [], []
-    Thread(target=server.serve_forever, daemon=True).start()
+    Thread(target=server.serve_forever, args=(0.002,), daemon=True).start()
     yield server
     server.shutdown()
     server.server_close()
@@ -168,6 +171,39 @@ def test_invalid_endpoint_response_is_an_error(scorer, reply, found):
         Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").make_scorer(storage=None, device="cpu")(
             [make_input("a")]
         )
+
+
+def test_endpoint_waits_for_as_long_as_the_service_asks(scorer, monkeypatch):
+    pauses = []
+    monkeypatch.setattr(endpoint.time, "sleep", pauses.append)
+    monkeypatch.setattr(endpoint.time, "time", lambda: 20.0)
+    scorer.replies += [(429, {}, "7"), (503, {}, "Thu, 01 Jan 1970 00:01:00 GMT"), (429, {}, "0"), (502, {}, "soon")]
+    score = Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").make_scorer(storage=None, device="cpu")
+
+    assert score([make_input("abc")]) == [3.0]
+    assert pauses == [7.0, 40.0, 2.0, 4.0]
+
+
+def test_endpoint_refuses_a_long_wait_without_showing_its_url(scorer):
+    scorer.replies.append((429, {}, "3600"))
+    url = f"http://127.0.0.1:{scorer.server_port}/score?key=hidden"
+    with pytest.raises(RemoteError, match=r"429.*3600 s") as caught:
+        Endpoint(url=url).make_scorer(storage=None, device="cpu")([make_input("a")])
+
+    assert len(scorer.requests) == 1
+    assert "hidden" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_endpoint_that_stays_unreachable_is_tried_again_and_reported(scorer, monkeypatch):
+    pauses = []
+    monkeypatch.setattr(endpoint.time, "sleep", pauses.append)
+    scorer.shutdown()
+    scorer.server_close()
+    score = Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").make_scorer(storage=None, device="cpu")
+
+    with pytest.raises(RemoteError, match="is not responding"):
+        score([make_input("a")])
+    assert pauses == [0.5, 1.0, 2.0, 4.0]
 
 
 def test_endpoint_gives_up_after_max_attempts(scorer, monkeypatch):

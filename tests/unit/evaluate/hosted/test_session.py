@@ -11,7 +11,7 @@ import PIL.Image
 import pytest
 from fastapi import Response
 
-from lmray.components.tasks._judge.chat import ChatClient, ChatReply, RateLimitError, parse_retry_after
+from lmray.components.tasks._judge.chat import ChatClient, ChatReply, RateLimitError
 from lmray.components.tasks._judge.config import ChatServer
 from lmray.data.base import Prompt
 from lmray.data.chat.contents import IMAGE_MARK
@@ -19,7 +19,7 @@ from lmray.errors import ConfigError, RemoteError
 from lmray.evaluate.hosted.requests import ChatRequest
 from lmray.evaluate.hosted.session import ChatSession, count_usage
 from lmray.evaluate.hosted.usage import describe_counts
-from lmray.inference.engines._remote.server import read_api_key
+from lmray.inference.engines._remote.server import parse_retry_after, read_api_key
 from lmray.models.vision.image import read_image
 
 
