@@ -1,4 +1,7 @@
-"""A minimal streaming chat client for an OpenAI-compatible endpoint."""
+"""A minimal streaming chat client for an OpenAI-compatible endpoint.
+
+It does without the library `openai`, which is slow to import, and sends its environment variables to any host.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +71,7 @@ def stream_chat_events(
         client.stream("POST", route, json=body, headers=headers) as response,
     ):
         _check_status(response, url)
-        for line in response.iter_lines():
+        for line in _read_lines(response):
             data = line.removeprefix("data:").strip() if line.startswith("data:") else ""
             if data == "[DONE]":
                 return
@@ -125,6 +128,15 @@ def _check_status(response: httpx.Response, url: str) -> None:
     is_rejected = 400 <= response.status_code < 500 and response.status_code not in RETRYABLE_STATUSES
     error_class = RequestRejectedError if is_rejected else RemoteError
     raise error_class(url, f"HTTP {response.status_code}: {message}", hint=hint)
+
+
+def _read_lines(response: httpx.Response) -> Iterator[str]:
+    """`iter_lines` would also split at characters such as U+2028, which JSON leaves unescaped in a model's text."""
+    rest = ""
+    for part in response.iter_text():
+        *lines, rest = (rest + part).split("\n")
+        yield from lines
+    yield rest
 
 
 def _parse_event(event: dict[str, Any], url: str) -> ChatDelta:

@@ -57,6 +57,13 @@ def test_response_is_streamed_in_deltas(server, suffix):
     assert b'"max_tokens":5' in body
 
 
+def test_only_a_newline_ends_an_event(server):
+    url, says, _ = server
+    text = "a\u2028\u2029\x85b"
+    says |= {"status": 200, "body": stream(text).replace("\n", "\r\n")}
+    assert "".join(stream_chat(url, "tiny", MESSAGES)) == text
+
+
 def test_models_are_listed(server):
     url, says, _ = server
     says |= {"status": 200, "body": '{"data": [{"id": "a"}, {"id": "b"}]}'}
