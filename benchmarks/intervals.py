@@ -29,7 +29,7 @@ from lmray.evaluate.group_statistics import Sample, estimate_change, estimate_sc
 
 POPULATION = 100_000
 ROW_COUNTS = (20, 100, 2000)
-GROUPINGS = ((1, 30), (5, 30), (10, 10), (10, 30), (77, 40), (5, 300))
+GROUPINGS = ((1, 30), (1, 100), (5, 30), (10, 10), (10, 30), (77, 40), (5, 300))
 """The number of groups, and the rows of each."""
 Population = tuple[Task, list[ScoredExample], list[ScoredExample]]
 """A task, and the rows of the base model and of the tuned model."""
@@ -166,18 +166,24 @@ CHANGES: dict[str, Callable[[np.random.Generator, int], np.ndarray]] = {
 """Changes in the loss of rows, with a mean of 0 and a standard deviation of 1."""
 
 
-def simulate_gate(changes: str, num_groups: int, num_rows: int, num_samples: int, harm: float = 0.0) -> float:
-    """The share of samples that fail the gate, if the mean loss rises by `harm` in one group and in no other."""
+def simulate_gate(score: str, changes: str, harm: float, grouping: tuple[int, int], num_samples: int) -> float:
+    """The share of samples that fail the gate, if one group is worse by `harm` and no other is. A row that
+    gains is one on which the old model fails, so that a sample without such a row has no sign of it."""
     generator = np.random.default_rng(0)
+    num_groups, num_rows = grouping
     groups_N = np.repeat(range(num_groups), num_rows)
-    grouping = Grouping("source", [str(group) for group in range(num_groups)], groups_N.tolist())
+    groupings = [Grouping("source", [str(group) for group in range(num_groups)], groups_N.tolist())]
     ones_N = np.ones(len(groups_N))
     num_failed = 0
     for _ in range(num_samples):
-        old_N = 100 + generator.normal(size=len(groups_N))
-        new_N = old_N + CHANGES[changes](generator, len(groups_N)) + harm * (groups_N == 0)
-        test = find_worse_groups(make_sample(new_N, ones_N), make_sample(old_N, ones_N), [grouping], better="min")
-        num_failed += bool(test.worse)
+        changes_N = CHANGES[changes](generator, len(groups_N)) + harm * (groups_N == 0)
+        sums_2N = np.maximum([changes_N, -changes_N], 0)
+        if score == "loss":
+            sums_2N += generator.gamma(4, 0.25, len(groups_N))
+        else:  # the rarest gain is nearly that from 0 to 1
+            sums_2N = 1 - np.minimum(sums_2N / 7, 1)
+        new, old = (make_sample(sums_N, ones_N) for sums_N in sums_2N)
+        num_failed += bool(find_worse_groups(new, old, groupings, better="min" if score == "loss" else "max").worse)
     return num_failed / num_samples
 
 
@@ -211,11 +217,13 @@ def print_coverage(num_samples: int) -> None:
 
 
 def print_gates(num_samples: int) -> None:
-    print_head("changes of the rows", *(f"{num_groups} × {num_rows}" for num_groups, num_rows in GROUPINGS))
-    for changes, harm in [*((changes, 0.0) for changes in CHANGES), ("normal", 1.0)]:
-        rates = [simulate_gate(changes, *grouping, num_samples, harm) for grouping in GROUPINGS]
-        description = f"{changes}, and one group is worse by 1 σ" if harm else changes
-        print_row(description, *(f"{100 * rate:.1f}" for rate in rates))
+    print_head("score", "changes of the rows", *(f"{num_groups} × {num_rows}" for num_groups, num_rows in GROUPINGS))
+    cases = [*((changes, 0) for changes in CHANGES), *(("normal", harm) for harm in (1, 3, 7))]
+    for score in ("loss", "0 to 1"):
+        for changes, harm in cases:
+            rates = [simulate_gate(score, changes, harm, grouping, num_samples) for grouping in GROUPINGS]
+            description = f"{changes}, and one group is worse by {harm} σ" if harm else changes
+            print_row(score, description, *(f"{100 * rate:.1f}" for rate in rates))
 
 
 def print_costs() -> None:

@@ -262,11 +262,22 @@ def estimate_interval(
 
     if math.isclose(low, high):
         return None
-    if metric in ("eval.loss", "eval.log_loss"):  # the missed rows may be mistakes, which cost about a nat
-        high = max(high, value * (1 - missed) + missed)
+    if metric in ("eval.loss", "eval.log_loss"):
+        high = bound_loss(value, high, num_examples)
     elif metric == "eval.perplexity":
-        high = max(high, value ** (1 - missed) * math.exp(missed))
+        high = float(np.exp(bound_loss(math.log(value), math.log(high), num_examples)))
     return ScoreInterval(min(low, value), max(high, value), num_examples)
+
+
+def bound_loss(value: float, high: float, num_examples: int) -> float:
+    """The upper end of the interval of the loss `value`, which the spread of its rows alone puts at `high`."""
+    # The spread of a loss grows with its mean, so a sample that is short of the long tail understates both.
+    reach = high - value
+    if reach > 0:
+        high += reach * reach / max(value, reach)
+
+    missed = bound_missed_share(num_examples)  # these rows may be mistakes, which cost about a nat
+    return max(high, value * (1 - missed) + missed)
 
 
 def estimate_interval_from_sums(metric: str, value: float, values_N2: np.ndarray) -> ScoreInterval | None:
@@ -292,19 +303,24 @@ def estimate_difference(
     if not is_score(metric):  # a loss differs from row to row, and needs no room for missed rows
         return MetricDelta(delta, low, high, num_examples)
 
-    # A missed row may go the other way: by a whole point if answers are right or wrong, or if no row has shown a
-    # difference. Otherwise it goes as far as the average row, so a steady gain in a graded score stays significant.
-    swing = abs(delta)
+    # A missed row may go the other way: by a whole point in a score from 0 to 1, if answers are right or wrong, or if
+    # no row has shown a difference. In a score without bounds, such as a reward, it goes as far as the average row.
+    is_fraction = get_metric(metric).unit == "fraction"
     is_steady_gain = delta != 0 and np.allclose(differences_R, delta)
-    if _counts_rows(differences_R, num_examples) and not is_steady_gain:
+    swing = abs(delta)
+    if is_fraction or (_counts_rows(differences_R, num_examples) and not is_steady_gain):
         swing = max(swing, 1.0)
 
+    lowest, highest = bound_missed_change(delta, num_examples, swing=swing)
+    limit = 1.0 if is_fraction and abs(delta) <= 1 else math.inf
+    return MetricDelta(delta, max(min(low, lowest), -limit), min(max(high, highest), limit), num_examples)
+
+
+def bound_missed_change(delta: float, num_examples: int, *, swing: float) -> tuple[float, float]:
+    """What the difference `delta` would be if the rows that the sample has missed all lost `swing`, or gained it."""
     missed = bound_missed_share(num_examples)
     seen = delta * (1 - missed)
-    low = min(low, seen - missed * swing)
-    high = max(high, seen + missed * swing)
-    limit = 1.0 if get_metric(metric).unit == "fraction" and abs(delta) <= 1 else math.inf
-    return MetricDelta(delta, max(low, -limit), min(high, limit), num_examples)
+    return seen - missed * swing, seen + missed * swing
 
 
 def _find_percentiles(metric: str, value: float, draws_R: np.ndarray, num_examples: int) -> tuple[float, float]:

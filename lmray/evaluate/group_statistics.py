@@ -5,8 +5,8 @@ seconds, and a thousand resamples cannot give the far tail that a correction for
   Confidence Interval for a Difference of Binomial Proportions Based on Paired Data. The test is McNemar's exact test.
 - Other scores get Student's t interval, for a loss that of a ratio of totals, which reaches further into a long tail.
   The test is that of Gaffke 2005, Three Test Statistics for a Nonparametric One-Sided Hypothesis on the Mean of a
-  Nonnegative Variable, of which McNemar's is a special case. Differs from the paper in: no bound on a row's gain is
-  known, so the changes in all groups give one.
+  Nonnegative Variable, of which McNemar's is a special case. Differs from the paper in: only a score from 0 to 1 has a
+  known bound on a row's gain, so the rows give one for other scores.
 - The correction is Bonferroni's, over the groups that are large enough to reach the corrected level, as in Tarone 1990,
   A Modified Bonferroni Method for Discrete Data.
 
@@ -22,13 +22,22 @@ from typing import cast
 
 import numpy as np
 
-from lmray.evaluate.confidence import TAILS, Z, bound_missed_share, count_standard_errors, wilson_interval
+from lmray.evaluate.confidence import (
+    TAILS,
+    Z,
+    bound_loss,
+    bound_missed_change,
+    count_standard_errors,
+    wilson_interval,
+)
 from lmray.evaluate.group_scores import Grouping, RowScores
 
 FALSE_ALARM_RATE = TAILS[0]
 """The most often that any group may be found worse if none is: one tail of a 95 % interval."""
 NOISE = 1e-5
 """A relative change in a row's score that rounding explains, as when a loss is computed in another batch."""
+MISTAKE_NATS = 12.0
+"""The loss of a token that a model can only guess, among 150,000."""
 
 
 @dataclass(frozen=True)
@@ -98,8 +107,7 @@ def estimate_score(sample: Sample) -> Estimate:
 
     estimate = _estimate_by_t(sample.value, sample.compute_residuals())
     if sample.is_nonnegative and estimate.low is not None and estimate.high is not None:
-        missed = bound_missed_share(len(sample))  # as for the loss of all rows
-        return Estimate(sample.value, max(estimate.low, 0.0), max(estimate.high, sample.value * (1 - missed) + missed))
+        return Estimate(sample.value, max(estimate.low, 0.0), bound_loss(sample.value, estimate.high, len(sample)))
     return estimate
 
 
@@ -107,7 +115,11 @@ def estimate_change(new: Sample, old: Sample) -> Estimate:
     """The score of `new` minus that of `old`, which has the same rows."""
     change = new.value - old.value
     if not (new.is_binary and old.is_binary):
-        return _estimate_by_t(change, new.compute_residuals() - old.compute_residuals())
+        estimate = _estimate_by_t(change, new.compute_residuals() - old.compute_residuals())
+        if not (new.is_fraction and old.is_fraction) or estimate.low is None or estimate.high is None:
+            return estimate
+        low, high = bound_missed_change(change, len(new), swing=1.0)
+        return Estimate(change, max(min(estimate.low, low), -1.0), min(max(estimate.high, high), 1.0))
 
     count = len(new) + 2
     gained = (int(np.sum(new.sums_N > old.sums_N)) + 1) / count
@@ -125,11 +137,11 @@ def _estimate_by_t(value: float, residuals_N: np.ndarray) -> Estimate:
     return Estimate(value, value - below * error, value + above * error)
 
 
-def compute_p_value(gains_N: np.ndarray, missed_gain: float = 0.0) -> float:
+def compute_p_value(gains_N: np.ndarray, missed_gain: float = 1.0) -> float:
     """How likely rows would lose as much as those of `gains_N`, or more, if the mean gain were zero.
 
     A t-test takes many small losses for proof, although a few large gains that the sample lacks may outweigh them. So
-    one more row joins the sample, which gains `missed_gain`, or as much as any row has changed. The result is the
+    one more row joins the sample, which gains `missed_gain`, or as much as any row has gained. The result is the
     chance that the rows' total is a gain, if each has an exponentially distributed weight.
     """
     from scipy.optimize import brentq
@@ -137,7 +149,7 @@ def compute_p_value(gains_N: np.ndarray, missed_gain: float = 0.0) -> float:
 
     if gains_N.sum() >= 0:
         return 1.0
-    changes = gains_N[gains_N != 0] / max(missed_gain, np.abs(gains_N).max())
+    changes = gains_N[gains_N != 0] / max(missed_gain, gains_N.max())
     if np.all(np.abs(changes) == 1):
         return float(bdtr(int(np.sum(changes > 0)), len(changes), 0.5))
 
@@ -172,7 +184,7 @@ class GroupTest:
     worse: Sequence[GroupChange]
     """The groups that are significantly worse, the most certain first."""
     min_rows: int
-    """A group with fewer rows could not be found worse, even if all its rows were."""
+    """A group with fewer rows is not tested: it would pass even if all its rows went from right to wrong."""
     too_small: Sequence[str]
     """The `by` of each such group."""
 
@@ -199,9 +211,14 @@ def find_worse_groups(new: Sample, old: Sample, groupings: Sequence[Grouping], *
         gains_N = -gains_N
     tested = [(by, name, indices) for by, name, indices in groups if len(indices) >= min_rows]
     too_small = [by for by, _, indices in groups if len(indices) < min_rows]
-    missed_gains = [0.0] * len(tested)
-    if tested and not (new.is_binary and old.is_binary):
-        missed_gains = _estimate_missed_gains(gains_N, new.counts_N, [indices for _, _, indices in tested])
+
+    # No row gains more than 1 in a score from 0 to 1. A loss is no such score, even if that of every row is below 1.
+    missed_gains = [1.0] * len(tested)
+    is_bounded = all(sample.is_fraction if better == "max" else sample.is_binary for sample in (new, old))
+    if tested and not is_bounded:
+        members = [indices for _, _, indices in tested]
+        possible = _bound_gains(new, old, members, better)
+        missed_gains = np.maximum(possible, _estimate_missed_gains(gains_N, new.counts_N, members)).tolist()
 
     worse = []
     for (by, name, indices), missed_gain in zip(tested, missed_gains, strict=True):
@@ -211,6 +228,17 @@ def find_worse_groups(new: Sample, old: Sample, groupings: Sequence[Grouping], *
 
     worse.sort(key=lambda change: change.p_value)
     return GroupTest(len(tested), worse, min_rows, too_small)
+
+
+def _bound_gains(new: Sample, old: Sample, groups: Sequence[np.ndarray], better: str) -> list[float]:
+    """For each of `groups`, which are indices of rows, the most that a row may gain although no row shows a gain."""
+    if better == "min" and new.is_nonnegative and old.is_nonnegative:
+        # The hardest row may shed all its loss. Or the old model has a rare mistake that the new one does not make.
+        return [float(max(old.sums_N[group].max(), MISTAKE_NATS)) for group in groups]
+
+    # A row may go from the worst score that either model has to the best.
+    span = np.ptp(np.concatenate([new.sums_N / new.counts_N, old.sums_N / old.counts_N]))
+    return [float(span * new.counts_N[group].mean()) for group in groups]
 
 
 def _estimate_missed_gains(gains_N: np.ndarray, counts_N: np.ndarray, groups: Sequence[np.ndarray]) -> list[float]:
@@ -235,5 +263,5 @@ def _estimate_missed_gains(gains_N: np.ndarray, counts_N: np.ndarray, groups: Se
 
 
 def _count_min_rows(num_tests: int) -> int:
-    """The fewest rows with which a group can fail one of `num_tests` tests: it does if all its rows get worse."""
+    """The fewest rows with which a group can fail one of `num_tests` tests: it does if all its rows turn wrong."""
     return math.ceil(math.log2(num_tests / FALSE_ALARM_RATE))

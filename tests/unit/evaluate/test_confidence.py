@@ -214,13 +214,12 @@ def test_two_disagreeing_examples_span_both_signs():
     assert (found.delta, found.low, found.high) == (0.0, -1.0, 1.0)
 
 
-def test_pairing_removes_variance_between_examples():
-    """A small gain on every example is significant, however much the examples differ."""
-    hard = [0.0, 0.9] * 10
-    found = compute_deltas({"base": matches(*hard), "tuned": matches(*[one + 0.1 for one in hard])})["tuned"][
-        "eval.exact_match"
-    ]
-    assert (found.low, found.high) == (pytest.approx(0.06777, abs=1e-4), pytest.approx(0.1))
+@pytest.mark.parametrize(("num_rows", "low"), [(20, -0.07724), (100, 0.05931)])
+def test_pairing_removes_variance_between_examples(num_rows, low):
+    """However much the examples differ, only the missed rows, which may fail outright, put a steady gain in doubt."""
+    hard = [0.0, 0.9] * (num_rows // 2)
+    targets = {"base": matches(*hard), "tuned": matches(*[one + 0.1 for one in hard])}
+    assert compute_deltas(targets)["tuned"]["eval.exact_match"].low == pytest.approx(low, abs=1e-4)
 
 
 def test_losses_are_token_weighted_in_every_resample():

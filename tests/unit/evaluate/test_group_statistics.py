@@ -31,11 +31,11 @@ def test_right_or_wrong_scores_get_the_exact_sign_test():
     assert compute_p_value(-gains_N) == 1
 
 
-@pytest.mark.parametrize("missed_gain", [0.0, 6.0])
+@pytest.mark.parametrize("missed_gain", [4.0, 6.0])
 def test_other_scores_get_the_chance_of_a_gain_under_random_weights(missed_gain):
     generator = np.random.default_rng(0)
     gains_N = generator.normal(-0.6, 1, 20)
-    with_missed = np.append(gains_N, max(missed_gain, abs(gains_N).max()))
+    with_missed = np.append(gains_N, max(missed_gain, gains_N.max()))
     expected = np.mean(generator.exponential(size=(100_000, 21)) @ with_missed >= 0)
     assert compute_p_value(gains_N, missed_gain) == pytest.approx(expected, rel=0.1)
 
@@ -47,7 +47,8 @@ def test_a_loss_gets_t_intervals_that_reach_further_into_a_long_tail():
     change = estimate_change(new, make_sample(old_N))
     assert (change.low, change.high) == pytest.approx(stats.ttest_rel(new_N, old_N).confidence_interval())
     score = estimate_score(new)
-    assert (score.low, score.high) == pytest.approx(stats.ttest_1samp(new_N, 0).confidence_interval())
+    low, high = stats.ttest_1samp(new_N, 0).confidence_interval()
+    assert (score.low, score.high) == pytest.approx((low, high + (high - score.value) ** 2 / score.value))
 
     skewed = estimate_score(make_sample(np.exp(old_N)))
     plain = stats.ttest_1samp(np.exp(old_N), 0).confidence_interval()
@@ -71,14 +72,38 @@ def test_rows_that_agree_claim_no_certainty():
     change = estimate_change(right, right)
     assert change.low < 0 < change.high
     assert estimate_score(make_sample([2.5], [3])).low is None
-    assert compute_p_value(np.full(3, -0.25)) == 1 / 8
+    assert compute_p_value(np.full(3, -0.25), 0.25) == 1 / 8
 
 
 def test_rounding_is_no_change():
-    old_N = np.linspace(2, 3, 100)
+    old_N = np.linspace(-3, -2.9999, 100)
     for factor, is_worse in ((1 + 1e-7, False), (1.01, True)):
-        test = find_worse_groups(make_sample(old_N * factor), make_sample(old_N), [make_grouping([100])], better="min")
+        test = find_worse_groups(make_sample(old_N * factor), make_sample(old_N), [make_grouping([100])], better="max")
         assert bool(test.worse) == is_worse
+
+
+@pytest.mark.parametrize(
+    ("better", "old", "new", "num_rows", "is_worse"),
+    [
+        ("max", 0.9, 0.88, 100, False),
+        ("max", 0.9, 0.88, 300, True),
+        ("max", 0.9, 0.3, 10, True),
+        ("min", 0.1, 0.3, 100, False),
+        ("min", 1.0, 1.2, 300, True),
+        ("min", 1.0, 8.0, 10, True),
+        ("min", 100.0, 101.0, 300, False),
+    ],
+)
+def test_a_steady_loss_is_harm_only_if_unseen_gains_cannot_outweigh_it(better, old, new, num_rows, is_worse):
+    """The first is no harm if one row in 46 goes from 0 to 0.9, and a ninth of the samples lack such a row."""
+    samples = (make_sample(np.full(num_rows, score)) for score in (new, old))
+    assert bool(find_worse_groups(*samples, [make_grouping([num_rows])], better=better).worse) == is_worse
+
+
+def test_a_steady_gain_in_a_graded_score_allows_for_an_outright_failure():
+    old_N = np.linspace(0.7, 0.9, 20)
+    change = estimate_change(make_sample(1.05 * old_N), make_sample(old_N))
+    assert change.low == pytest.approx(0.04 * 0.839 - 0.161, abs=1e-3)
 
 
 @pytest.mark.parametrize("num_groups", [5, 10])
@@ -94,12 +119,12 @@ def test_many_small_losses_and_a_few_large_gains_are_no_harm(num_groups):
     assert num_failed <= 0.025 * 80
 
 
-@pytest.mark.parametrize(("harmed", "harm"), [(0, 0.1), (1, 3.0)])
+@pytest.mark.parametrize(("harmed", "harm"), [(0, 0.5), (1, 3.0)])
 def test_rows_of_another_length_hide_no_harm(harmed, harm):
     grouping = make_grouping([30, 30])
     tokens_N = np.repeat([500, 1], 30)
-    old_N = 9.0 * tokens_N
-    noise_N = np.random.default_rng(0).normal(size=60) * np.sqrt(tokens_N)
+    old_N = 2.0 * tokens_N
+    noise_N = np.random.default_rng(0).normal(size=60) * 0.5 * np.sqrt(tokens_N)
     new_N = old_N + noise_N + harm * tokens_N * (grouping.groups == harmed)
     test = find_worse_groups(make_sample(new_N, tokens_N), make_sample(old_N, tokens_N), [grouping], better="min")
     assert [group.name for group in test.worse] == [f"label {harmed}"]
