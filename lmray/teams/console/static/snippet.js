@@ -12,14 +12,13 @@ client = OpenAI(base_url=${literal(url)}, api_key=${hasKeys ? 'os.environ["LMRAY
 response = client.chat.completions.create(
     model=${literal(model)},
     messages=${literal(messages)},
-    temperature=0,
 )
 print(response.choices[0].message.content)`,
   curl: ({ url, model, messages, hasKeys }) => [
     `curl ${quoteShell(`${url}/chat/completions`)}`,
     "-H 'Content-Type: application/json'",
     ...(hasKeys ? ['-H "Authorization: Bearer $LMRAY_API_KEY"'] : []),
-    `-d ${quoteShell(literal({ model, messages, temperature: 0 }))}`,
+    `-d ${quoteShell(literal({ model, messages }))}`,
   ].join(" \\\n  "),
   JavaScript: ({ url, model, messages, hasKeys }) => `import OpenAI from "openai";
 
@@ -27,7 +26,6 @@ const client = new OpenAI({ baseURL: ${literal(url)}, apiKey: ${hasKeys ? "proce
 const response = await client.chat.completions.create({
   model: ${literal(model)},
   messages: ${literal(messages)},
-  temperature: 0,
 });
 console.log(response.choices[0].message.content);`,
 };
