@@ -244,6 +244,7 @@ def train(model: Path, data: Path, root: Path, **changes: Any) -> Artifact:
     store = open_store()
     held_out = {"sources": [{"source": str(data)}], "split": None, "by": None}
     changes |= {"train__max_steps": 2, "data__eval": held_out, "output": {"artifact": "tuned"}}
+    changes["data__score_seen_rows"] = True
     run_here(tiny_job(model, data, store.location, **changes), root / "scratch")
     return Artifacts(store).find("tuned")
 

@@ -32,6 +32,7 @@ def test_a_rank_without_images_matches_one_worker(case, tmp_path):
     data = write_image_rows(tmp_path / "rows.jsonl", [[seed, seed + 1], []], as_pairs="method" in changes)
     changes = {
         "data__eval": {"split": None, "by": None, "sources": [{"source": str(data)}]},
+        "data__score_seen_rows": True,
         "train__eval_steps": 2,
         **changes,
     }

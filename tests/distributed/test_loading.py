@@ -74,6 +74,7 @@ def test_decisions_on_shards_equal_those_on_one_device(job, tiny_model, tiny_dat
         "mapping": {"name": "decision", "input": "prompt", "label": "topic", "choices": topics},
     }
     changes = {"data__train": [source], "data__eval": {"split": None, "by": None, "sources": [source]}}
+    changes["data__score_seen_rows"] = True
     changes["evaluate"] = {"tasks": ["decision"], "max_examples": 11}  # an odd number, so that a rank pads
     part, whole = job(tiny_model, "part", **changes), job(written_twice, "whole", **changes)
     found, expected = train_ranks(part).metrics, train_ranks(whole).metrics

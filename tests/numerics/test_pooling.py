@@ -184,7 +184,9 @@ def test_validation_rows_that_are_sorted_by_class_have_negatives(models, tmp_pat
     monkeypatch.setattr("lmray.train.validation.pooling.VALIDATION_ROWS", 4)
     rows = [{"text": row["positive"], "label": str(index // 4)} for index, row in enumerate(make_rows(12))]
     held_out = {"sources": [{"source": str(tmp_path / "rows.jsonl")}], "split": None, "by": None}
-    job = make_job(models["encoder"], tmp_path, rows, data__eval=held_out, train__max_steps=1)
+    job = make_job(
+        models["encoder"], tmp_path, rows, data__eval=held_out, data__score_seen_rows=True, train__max_steps=1
+    )
     assert run_here(job, tmp_path / "scratch").metrics["eval.loss"] > 0.1
 
 

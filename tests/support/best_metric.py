@@ -49,6 +49,7 @@ def make_job(kind: str, model: Path, folder: Path, *, num_rows: int = 44) -> Tra
         model = tiny_family_folder(folder / "model", "idefics3")
         write_image_rows(data, [[1, 2], [], [3], [], []])
         changes["data.eval"] = {"split": None, "by": None, "sources": [{"source": str(data)}]}
+        changes["data.score_seen_rows"] = True
     else:
         write_jsonl(data, [_make_row(kind, index) for index in range(num_rows)])
 

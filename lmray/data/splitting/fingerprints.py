@@ -9,6 +9,7 @@ Shapes: M examples in reading order, T turns.
 from __future__ import annotations
 
 import hashlib
+import json
 import unicodedata
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,6 +21,7 @@ import numpy as np
 from lmray.data.base import Example
 from lmray.data.caching.digests import DIGEST_BYTES, hash_tokenizer_input
 from lmray.data.chat.conversations import is_among
+from lmray.data.images.files import drop_embedded
 
 FINAL_PUNCTUATION = " .!?,;:。、؟،۔।॥።"
 """After NFKC, which turns full-width marks and the ellipsis into those of ASCII."""
@@ -62,6 +64,13 @@ def hash_system_message(example: Example) -> int:
     if not example.messages or example.messages[0]["role"] != "system":
         return 0
     return _hash_repeated_text(example.messages[0]["content"])
+
+
+def _hash_columns(example: Example) -> int:
+    """The hash of the row's filled cells. They count as text, since a CSV file has no other type."""
+    cells = drop_embedded({name: value for name, value in example.columns.items() if value is not None and value != ""})
+    texts = {name: json.dumps(value, sort_keys=True, default=str).strip('"') for name, value in cells.items()}
+    return _hash_text(repr(sorted(texts.items())))
 
 
 @lru_cache(maxsize=16)
@@ -127,7 +136,7 @@ class FingerprintCollector:
         turns_T = np.asarray(self._turns, dtype=np.uint64)
         systems_M = np.asarray(self._systems, dtype=np.uint64)
         if _count_distinct(systems_M) > MAX_JOINED:
-            turns_T = _add_telling_system_messages(turns_T, np.repeat(systems_M, counts_M))
+            turns_T = _add_telling_context(turns_T, np.repeat(systems_M, counts_M))
 
         fingerprints = TurnFingerprints(turns_T, counts_M)
         if _count_distinct(fingerprints.rows) == 1:
@@ -136,12 +145,12 @@ class FingerprintCollector:
         return fingerprints
 
 
-def _add_telling_system_messages(turns_T: np.ndarray, systems_T: np.ndarray) -> np.ndarray:
-    """`turns_T`, combined with the system message wherever an input occurs under over `MAX_JOINED` system messages."""
-    combined_T = turns_T ^ systems_T
+def _add_telling_context(turns_T: np.ndarray, contexts_T: np.ndarray) -> np.ndarray:
+    """`turns_T`, combined with the hash of its context wherever an input occurs in over `MAX_JOINED` contexts."""
+    combined_T = turns_T ^ contexts_T
     firsts = np.unique(combined_T, return_index=True)[1]
-    inputs, num_systems = np.unique(turns_T[firsts], return_counts=True)
-    return np.where(is_among(turns_T, inputs[num_systems > MAX_JOINED]), combined_T, turns_T)
+    inputs, num_contexts = np.unique(turns_T[firsts], return_counts=True)
+    return np.where(is_among(turns_T, inputs[num_contexts > MAX_JOINED]), combined_T, turns_T)
 
 
 def collect_fingerprints(examples: Iterable[Example]) -> np.ndarray:
@@ -155,17 +164,32 @@ def collect_fingerprints(examples: Iterable[Example]) -> np.ndarray:
     return join_fingerprints([fingerprints.turns_T])
 
 
+def collect_task_fingerprints(examples: Sequence[Example]) -> np.ndarray:
+    """`collect_fingerprints` for rows from whose columns an environment makes tasks. The columns count only for an
+    input that serves many tasks, so that an id beside a prompt hides no twin."""
+    hashes_M2 = np.array([(hash_turns(example)[-1], _hash_columns(example)) for example in examples], dtype=np.uint64)
+    inputs_M, columns_M = hashes_M2.T
+    tasks_M = _add_telling_context(inputs_M, columns_M)
+    is_task_M = tasks_M != inputs_M
+    if is_task_M.all():
+        return join_fingerprints([tasks_M])
+
+    others = collect_fingerprints(examples[index] for index in np.flatnonzero(~is_task_M).tolist())
+    return join_fingerprints([tasks_M[is_task_M], others])
+
+
 def find_seen(examples: Sequence[Example], trained: np.ndarray) -> np.ndarray:
     """Boolean mask of the `examples` whose input is among the fingerprints `trained`."""
     if not len(trained) or not len(examples):
         return np.zeros(len(examples), dtype=bool)
 
-    # `trained` may be of several datasets, so a row is looked up in each form that `FingerprintCollector` can choose.
+    # `trained` may be of several datasets, so a row is looked up in each form that a fingerprint can have.
     forms = array("Q")
     for example in examples:
         row = hash_turns(example)[-1]
         forms.append(row)
         forms.append(row ^ hash_system_message(example))
+        forms.append(row ^ _hash_columns(example))
         forms.append(int.from_bytes(hash_tokenizer_input(example)[:8], "little"))
     is_known = is_among(np.asarray(forms, dtype=np.uint64), trained)
     return np.asarray(is_known.reshape(len(examples), -1).any(axis=1))

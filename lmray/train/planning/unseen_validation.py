@@ -14,6 +14,7 @@ from lmray.data.examples import DatasetSplits
 from lmray.data.splitting.fingerprints import (
     NO_FINGERPRINTS,
     collect_fingerprints,
+    collect_task_fingerprints,
     decode_fingerprints,
     find_seen,
     join_fingerprints,
@@ -36,6 +37,8 @@ def leave_out_seen(job: TrainJob, examples: DatasetSplits, parents: Sequence[str
     Raises:
         DataError: Too few rows remain.
     """
+    if isinstance(job.method, EpisodeArgs) and job.method.environment:
+        examples = _tell_tasks_apart(examples)
     if job.data.score_seen_rows or not examples.eval:
         return examples
 
@@ -43,7 +46,7 @@ def leave_out_seen(job: TrainJob, examples: DatasetSplits, parents: Sequence[str
     is_seen = find_seen(
         examples.eval, join_fingerprints([_list_own_fingerprints(job, examples), examples.omitted_twins])
     )
-    if is_seen.all() and (_names_training_data(job) or _cannot_be_split(job, examples)):
+    if is_seen.all() and _cannot_be_split(job, examples):
         return examples
 
     hint = "validate on other rows, or set `data.eval=null`"
@@ -70,18 +73,18 @@ def searches_training_rows(job: TrainJob) -> bool:
     return isinstance(job.method, Atp) and job.method.searches_training_rows
 
 
-def _names_training_data(job: TrainJob) -> bool:
-    """Whether the job names its own training data as `data.eval`, as a check that a model can fit it does. That is as
-    deliberate as `data.score_seen_rows`, unless the source holds two splits."""
-    sources = job.data.eval.sources if job.data.eval is not None else ()
-    return bool(sources) and {one.source for one in sources} <= {one.source for one in job.data.train}
+def _tell_tasks_apart(examples: DatasetSplits) -> DatasetSplits:
+    """`examples` as an environment knows them. It makes its task from a row's columns, so a few prompts may serve all
+    rows."""
+    trained = collect_task_fingerprints(examples.train)
+    shared_prompts = np.setdiff1d(examples.fingerprints, trained)
+    omitted_twins = np.setdiff1d(examples.omitted_twins, shared_prompts)
+    findings = {**examples.findings, "overlap": int(find_seen(examples.eval, trained).sum())}
+    return replace(examples, fingerprints=trained, omitted_twins=omitted_twins, findings=findings)
 
 
 def _cannot_be_split(job: TrainJob, examples: DatasetSplits) -> bool:
     """Whether no split would have an unseen row, as when all rows are the same. The scores then gate nothing."""
-    # An environment makes its task from all columns of a row, so a few prompts may serve all rows.
-    if isinstance(job.method, EpisodeArgs) and job.method.environment:
-        return True
     split = job.data.eval
     return split is not None and split.split is not None and (split.by_content or len(examples.fingerprints) == 1)
 

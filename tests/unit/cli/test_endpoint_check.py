@@ -55,7 +55,7 @@ def write_job(model, rows=None, mapping=None):
         "kind": "train",
         "name": "first",
         "model": {"source": str(model), "dtype": "float32"},
-        "data": {"train": sources, "eval": {"sources": sources}, "max_length": 512},
+        "data": {"train": sources, "eval": {"sources": sources}, "max_length": 512, "score_seen_rows": True},
         "train": {"max_steps": 2, "learning_rate": 0.01},
         "evaluate": {"tasks": ["exact_match"], "max_new_tokens": 6, "base": False},
         "output": {"artifact": "app"},

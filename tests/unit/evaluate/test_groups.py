@@ -205,7 +205,7 @@ def test_the_loss_of_a_group_is_that_of_its_rows_alone(tiny_model, tmp_path):
         writer.writerows(rows)
     job = tiny_job(tiny_model, data, tmp_path / "store", output={"artifact": "teams"})
     changes = {"data.eval": {"sources": [{"source": str(data)}]}, "train.max_steps": 1, "evaluate.tasks": []}
-    job = job.changed(changes)
+    job = job.changed(changes | {"data.score_seen_rows": True})
     first = run_in_process(job)
     assert "groups" not in first.details
     with pytest.raises(ConfigError, match="`taem`"):
@@ -250,6 +250,8 @@ def test_preference_data_has_the_loss_of_each_source(tiny_model, tmp_path):
     job = tiny_job(tiny_model, sources[0]["source"], tmp_path / "store", method="dpo")
     changes = {"data.train": sources, "data.eval": {"sources": sources}, "evaluate.tasks": ["loss"]}
 
-    (table,) = run_in_process(job.changed(changes | {"train.max_steps": 1})).details["groups"]
+    (table,) = run_in_process(job.changed(changes | {"train.max_steps": 1, "data.score_seen_rows": True})).details[
+        "groups"
+    ]
 
     assert {(Path(name).name, count) for name, count, _ in list_scores(table)} == {("a.jsonl", 4), ("b.jsonl", 8)}

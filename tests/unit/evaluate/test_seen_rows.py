@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from lmray.data.base import Example
 from lmray.data.examples import read_examples
+from lmray.data.splitting.fingerprints import collect_task_fingerprints, find_seen
 from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.prepare import prepare_evaluation
@@ -20,8 +22,9 @@ from lmray.store.artifacts.fingerprints import get_fingerprints_key, read_traine
 from lmray.store.artifacts.overview import compare_main_scores
 from lmray.store.storage.store import open_store
 from lmray.store.upgrade.jobs import upgrade_job
+from lmray.train.planning import unseen_validation
 from lmray.train.planning.plan import make_plan
-from lmray.train.planning.prepare import prepare_training
+from lmray.train.planning.prepare import prepare_training, read_job_examples
 from tests.support.in_process import run_in_process
 
 
@@ -91,15 +94,36 @@ def test_no_score_counts_the_rows_of_a_version_or_of_its_parent(make_training, w
     assert recorded.differences[first.artifact]["eval.loss"].keys() == {"delta", "low", "high"}
 
 
-def test_a_training_needs_unseen_validation_rows_unless_it_asks_for_its_own(make_training, write):
-    job = make_training("twins", range(10), {"sources": [{"source": write(range(2, 12))}]})
-    with pytest.raises(DataError, match="8 of the 10"):
+@pytest.mark.parametrize(("held_out", "num_seen"), [(range(2, 12), 8), (range(10), 10)], ids=["twins", "same file"])
+def test_a_training_needs_unseen_validation_rows_or_the_setting(make_training, write, held_out, num_seen):
+    job = make_training("twins", range(10), {"sources": [{"source": write(held_out)}]})
+    with pytest.raises(DataError, match=f"{num_seen} of the 10") as caught:
         prepare_training(job)
 
-    assert make_plan(job.changed({"data.score_seen_rows": True})).data.seen["seen"] == 8
-    assert (
-        make_plan(make_training("fit", range(10), {"sources": [{"source": write(range(10))}]})).data.seen["seen"] == 10
-    )
+    assert "`data.score_seen_rows=true`" in caught.value.hint
+    assert make_plan(job.changed({"data.score_seen_rows": True})).data.seen["seen"] == num_seen
+
+
+@pytest.mark.parametrize("prompts", [["Play."], ["Play.", "Go."]])
+def test_an_environment_has_seen_a_task_and_not_its_prompt(make_training, tmp_path, prompts):
+    trained = [{"prompt": prompts[seed % len(prompts)], "seed": seed} for seed in range(10)]
+    (tmp_path / "trained.jsonl").write_text("".join(json.dumps(row) + "\n" for row in trained))
+    lines = [f"{seed},{prompts[seed % len(prompts)]}\n" for seed in range(8, 14)]
+    (tmp_path / "held.csv").write_text("seed,prompt\n" + "".join(lines))
+    data = {"train": str(tmp_path / "trained.jsonl"), "eval": str(tmp_path / "held.csv")}
+    job = make_training("play", range(1), data=data, method={"name": "grpo", "environment": "games:Game"})
+
+    examples = unseen_validation.leave_out_seen(job, read_job_examples(job), parents=())
+    assert [int(row.columns["seed"]) for row in examples.eval] == [10, 11, 12, 13]
+
+
+def test_an_id_hides_no_twin_from_an_environment():
+    def make_row(prompt, number):
+        messages = ({"role": "user", "content": prompt}, {"role": "assistant", "content": ""})
+        return Example(messages, "rows:1", {"prompt": prompt, "id": number})
+
+    trained = collect_task_fingerprints([make_row("One?", 1), make_row("Two?", 2)])
+    assert find_seen([make_row("One?", 3), make_row("Three?", 4)], trained).tolist() == [True, False]
 
 
 def test_every_fraction_of_the_data_has_the_same_validation_rows(make_training, write):

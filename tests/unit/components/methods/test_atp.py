@@ -269,7 +269,10 @@ def test_held_out_rows_are_excluded_from_training_and_search(job, tmp_path):
     all_held = one.changed({"data.eval.sources": [dump(one.data.train[0])]})
     with pytest.raises(DataError, match="every training row is also"):
         prepare_training(all_held)
-    assert prepare_training(all_held.changed({"method": {"name": "sft"}})).num_duplicates == 0
+    assert (
+        prepare_training(all_held.changed({"method": {"name": "sft"}, "data.score_seen_rows": True})).num_duplicates
+        == 0
+    )
 
 
 def test_report_lists_the_rows_of_each_split(job, tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
-from functools import wraps
+from functools import partial, wraps
 
 import pytest
 from safetensors.torch import load_file
@@ -133,7 +133,6 @@ def test_the_task_takes_the_methods_environment_and_repeats_on_an_engine(job, mo
 
     assert one.changed({"method.max_completion_length": 9}).evaluate.tasks[0].max_completion_length == 9
     fields = {name: dump(getattr(one, name)) for name in ("model", "data", "evaluate")} | {"storage": one.storage}
-    fields["data"]["score_seen_rows"] = True  # the rows share four prompts
     fields["evaluate"]["engine"] = {"name": "native", "max_length": 64}
     fields |= {"name": "again", "targets": [{"label": "base"}, {"label": "agent", "adapter": "agent"}]}
     details = run_in_process(decode(EvaluateJob, Document("test", fields))).details
@@ -149,6 +148,7 @@ def test_a_run_without_any_reward_fails(job, tmp_path, monkeypatch):
 
 
 def test_what_cannot_run_is_refused(job):
+    job = partial(job, data__score_seen_rows=True)  # without the environment, the rows are four prompts
     with pytest.raises(ConfigError, match="takes `environments`"):
         reward = {"name": "python", "function": f"{HERE}:read_total"}
         make_plan(job("none", method={"name": "grpo", "rewards": [reward], "tools": [f"{HERE}:double"]}))

@@ -179,6 +179,7 @@ def test_a_missing_score_is_an_error(tiny_model, tmp_path, monkeypatch, reported
 def test_the_sample_is_bounded_and_has_labels_that_take_turns(tiny_model, tmp_path):
     job = make_job("text", tiny_model, tmp_path, num_rows=3 * 256)
     job = job.changed({"data.eval": {"split": None, "by": None, "sources": [{"source": job.data.train[0].source}]}})
+    job = job.changed({"data.score_seen_rows": True})
     prepared = prepare_training(job)
     sample = sample_rows(job, prepared)
     assert len(sample) == 256
