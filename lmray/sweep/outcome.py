@@ -11,18 +11,12 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
-
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.config.paths import list_paths
-from lmray.config.search import Space
 from lmray.errors import LmrayError
 from lmray.job import SweepJob, TrainJob
 from lmray.job.stored import StoredJob
-from lmray.job.sweep import RATE_KEY
-from lmray.store.metrics.plots import set_fonts
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.layout import UPLOAD_FOLDER
 from lmray.store.storage.files import keep_if_edited, replace_folder, sha256_file, write_atomic, write_json
@@ -35,16 +29,12 @@ from lmray.sweep.jobs import make_best_job
 from lmray.sweep.pareto import compute_violation, find_least_violating, find_pareto_front, pick_best
 from lmray.sweep.phases import select_phase
 from lmray.sweep.record import Trial
-from lmray.sweep.report import write_report
+from lmray.sweep.report import write_plot, write_report
 from lmray.sweep.summary import summarize_sweep
 from lmray.sweep.uncertainty import get_margin
 from lmray.sweep.weights import has_weights
 
 logger = get_logger(__name__)
-BLUE = "#1f4e8c"
-RED = "#b03a2e"
-MAX_COLUMNS = 3
-MAX_TICKS = 5
 INTERVAL_COLUMNS = ("minus winner, low", "minus winner, high")
 
 
@@ -79,7 +69,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     }
     write_json(folder / "sweep.json", with_format(redact_urls(content)))
     write_atomic(folder / "trials.csv", format_csv(job, trials))
-    plot_sweep(folder / "sweep.png", job, trials)
+    write_plot(folder / "sweep.png", job, trials)
     write_report(folder / RunFolder.REPORT, job, trials, is_over=status == "succeeded")
 
 
@@ -184,72 +174,3 @@ def make_no_eligible_trial_error(job: SweepJob, trials: Sequence[Trial], folder:
     problem = f"no trial satisfies {constraints}; the nearest, {closest.id} ({values}), has {missed}"
     hint = "loosen `constraints`, or widen `space` and raise `search.num_trials`; the sweep resumes from these trials"
     return LmrayError(where, problem, hint=hint)
-
-
-def plot_sweep(path: Path, sweep: SweepJob, trials: Sequence[Trial]) -> None:
-    """Plots `trials`, which must be ranked. Trials without a value for the first objective are omitted."""
-    set_fonts()
-    metric, mode = next(iter(sweep.objectives.items()))
-    scored = [trial for trial in trials if metric in trial.metrics]
-    columns = min(MAX_COLUMNS, len(sweep.space))
-    lines = math.ceil(len(sweep.space) / columns)
-    figure = Figure(figsize=(4.2 * columns, 3.4 * lines + 0.7), layout="constrained")
-    axes = figure.subplots(lines, columns, squeeze=False, sharey=True).ravel()
-    for axis, (key, space) in zip(axes, sweep.space.items(), strict=False):
-        if sweep.search_fraction is None:
-            _plot_key(axis, key, space, [trial for trial in scored if key in trial.values], metric)
-        else:
-            _plot_sample_search(axis, sweep, scored, metric)
-    for axis in axes[len(sweep.space) :]:
-        axis.set_visible(False)
-    for axis in axes[::columns]:
-        axis.set_ylabel(f"{metric} ({'lower' if mode == 'min' else 'higher'} is better)")
-    figure.suptitle(f"{sweep.name}: {len(trials)} trials", fontsize=12)
-    handles, labels = axes[0].get_legend_handles_labels()
-    if handles:
-        figure.legend(handles, labels, loc="outside lower center", ncols=3, frameon=False, fontsize=9)
-    figure.savefig(path, dpi=120)
-
-
-def _plot_sample_search(axis: Axes, sweep: SweepJob, trials: Sequence[Trial], metric: str) -> None:
-    """Plots the phases apart, on a continuous axis, since the rates on all rows lie between those on the sample."""
-    rates = [trial.values[RATE_KEY] for trial in trials]
-    span = Space(loguniform=(min(rates, default=1.0) / 2, max(rates, default=1.0) * 2))
-    _plot_key(axis, RATE_KEY, span, select_phase(sweep, trials, "full"), metric)
-
-    sampled = [trial for trial in select_phase(sweep, trials, "sample") if trial.state == "finished"]
-    if sampled:
-        x = [trial.values[RATE_KEY] for trial in sampled]
-        y = [trial.metrics[metric] for trial in sampled]
-        axis.scatter(x, y, s=36, marker="x", color="gray", label="on the sample", zorder=3)
-        ticks = sorted(x)[:: math.ceil(len(x) / MAX_TICKS)]
-        axis.set_xticks(ticks, [f"{rate:.3g}" for rate in ticks])
-        axis.minorticks_off()  # their labels would overlap
-
-
-def _plot_key(axis: Axes, key: str, space: Space, trials: Sequence[Trial], metric: str) -> None:
-    tried = [trial.values[key] for trial in trials]  # the search space may have changed since
-    is_range = space.choice is None and all(isinstance(value, int | float) for value in tried)
-    choices = [] if is_range else [*dict.fromkeys(format_value(value) for value in (*(space.choice or ()), *tried))]
-    axis.set_xlabel(key)
-    axis.grid(alpha=0.25)
-    axis.spines[["top", "right"]].set_visible(False)
-    if choices:
-        axis.set_xticks(range(len(choices)), choices)
-        axis.set_xlim(-0.5, len(choices) - 0.5)
-    elif space.loguniform or space.loginteger:
-        axis.set_xscale("log")
-    for state, face, label in (("finished", BLUE, "finished"), ("stopped", "none", "stopped early")):
-        points = [(_get_x(trial, key, choices), trial.metrics[metric]) for trial in trials if trial.state == state]
-        if points:
-            x, y = zip(*points, strict=True)
-            axis.scatter(x, y, s=42, facecolors=face, edgecolors=BLUE, linewidths=1.2, label=label, zorder=3)
-    if trials and trials[0].state == "finished":
-        x = _get_x(trials[0], key, choices)
-        y = trials[0].metrics[metric]
-        axis.scatter(x, y, s=170, facecolors="none", edgecolors=RED, linewidths=1.8, label="best", zorder=4)
-
-
-def _get_x(trial: Trial, key: str, choices: Sequence[str]) -> float:
-    value = trial.values[key]
-    return choices.index(format_value(value)) if choices else float(value)

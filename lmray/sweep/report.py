@@ -1,14 +1,16 @@
-"""`report.html` of a sweep: the answer, heat map, Pareto front, parallel coordinates, importance and loss curves."""
+"""A sweep's `report.html`: the answer, heat map, Pareto front, hyperparameters and loss curves. Also `sweep.png`."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
-from itertools import chain
 from pathlib import Path
 
+from matplotlib.figure import Figure
+
 from lmray.common.units import human_seconds
+from lmray.config.search import Space
 from lmray.errors import ArtifactError
 from lmray.job import SweepJob
 from lmray.job.sweep import SPEED_METRIC
@@ -16,18 +18,17 @@ from lmray.store.metrics import page
 from lmray.store.metrics.events import read_events
 from lmray.store.metrics.names import get_metric
 from lmray.store.metrics.page import Cell, number_cell
-from lmray.store.metrics.plots import extract_series, smooth
+from lmray.store.metrics.plots import extract_series, render_png, smooth
 from lmray.store.run_folder import RunFolder
 from lmray.store.storage.files import write_atomic
 from lmray.sweep.charts import (
-    COLORS,
-    Axis,
     TrialMark,
-    draw_bars,
-    draw_curves,
-    draw_heat_map,
-    draw_parallel_coordinates,
-    draw_scatter,
+    plot_curves,
+    plot_heat_map,
+    plot_hyperparameters,
+    plot_scatter,
+    plot_shares,
+    render_chart,
 )
 from lmray.sweep.formatting import format_value, list_shown_metrics, tabulate_trials
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
@@ -41,7 +42,8 @@ from lmray.train.reporting.call import render_call_section
 
 STYLE = """
 .trial { cursor: pointer } svg.focused .trial { opacity: .12 } svg.focused .trial.on { opacity: 1 }
-tr.on td { background: #fdf0ea } svg { font-family: inherit }
+tr.on td { background: #fdf0ea }
+svg { width: 100%; min-width: 36rem; height: auto } svg text { font-family: inherit !important }
 .conclusion { font-size: 1.1rem; font-weight: 600 } .notes { padding-left: 1.2rem; font-size: .9rem }
 .trials table { font-size: .86rem } .trials th { white-space: pre; vertical-align: bottom }
 """
@@ -67,6 +69,13 @@ def write_report(path: Path, job: SweepJob, trials: Sequence[Trial], *, is_over:
     write_atomic(path, page.render_page(job.name, _render_body(path.parent, job, trials, summary), style=STYLE))
 
 
+def write_plot(path: Path, job: SweepJob, trials: Sequence[Trial]) -> None:
+    """Writes the report's chart of the first objective by hyperparameter, as a PNG."""
+    figure = _plot_objective(job, trials, _make_marks(job, trials), next(iter(job.objectives)))
+    figure.suptitle(f"{job.name}: {len(trials)} trials")
+    write_atomic(path, render_png(figure))
+
+
 def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial], summary: Summary) -> Iterator[str]:
     marks = _make_marks(job, trials)
     seconds = sum(trial.seconds for trial in trials) * job.job.resources.workers.max
@@ -81,28 +90,24 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial], summary: 
         artifact = job.job.output and job.job.output.artifact
         yield from render_call_section(folder / "trials" / best.id, artifact, best.metrics)
     yield from _render_heat_map(job, trials, marks)
-    yield _render_legend(trials)
     yield from _render_objectives(folder, job, trials, marks)
-    yield page.render_heading("Parallel coordinates")
-    axes = [
-        Axis.from_space(key, space, [trial.values[key] for trial in trials if key in trial.values])
-        for key, space in job.space.items()
-    ]
-    axes += [_make_metric_axis(name, trials, name) for name in job.objectives]
-    values = [[*(trial.values.get(key) for key in job.space), *_get_objectives(job, trial)] for trial in trials]
-    yield draw_parallel_coordinates(axes, list(zip(marks, values, strict=True)))
+    for name in job.objectives:
+        heading = f"{name} by hyperparameter"
+        yield page.render_heading(heading)
+        yield render_chart(_plot_objective(job, trials, marks, name), heading, marks)
     searched = select_phase(job, trials, "tune") or trials
     if job.search_fraction is not None:  # it varies one key, and its phases' scores do not compare
         searched = []
     for name, shares in compute_importances(job.tuning_sweep, searched).items():
         yield page.render_heading(f"Hyperparameter importance for {name}")
-        yield draw_bars(shares)
+        yield render_chart(plot_shares(shares), "importance of each hyperparameter")
     name, lines = _read_loss_curves(job, folder, trials)
     if any(lines):
         yield page.render_heading("Validation curves" if job.job.validation_task else "Loss curves")
         if job.base_model_key is not None and "nats/token" in name:
             yield page.render_paragraph("Losses per token do not compare between different tokenizers.", "quiet")
-        yield draw_curves(list(zip(marks, lines, strict=True)), label=name)
+        figure = plot_curves(list(zip(marks, lines, strict=True)), label=name)
+        yield render_chart(figure, f"{name} of each trial", marks)
     yield page.render_heading("Trials")
     yield _render_table(job, trials)
     yield SCRIPT
@@ -141,7 +146,8 @@ def _render_heat_map(job: SweepJob, trials: Sequence[Trial], marks: Sequence[Tri
         elif job.prune_after_tuning:
             heading += ", on the dense model"
         yield page.render_heading(heading)
-        yield draw_heat_map(cells, x=RATE, y=RANK, is_lower_better=job.objectives[job.quality_metric] == "min")
+        figure = plot_heat_map(cells, x=RATE, y=RANK, is_lower_better=job.objectives[job.quality_metric] == "min")
+        yield render_chart(figure, heading, marks)
 
 
 def _read_loss_curves(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> tuple[str, list[Mapping[int, float]]]:
@@ -171,20 +177,35 @@ def _render_objectives(
     scores = {trial.id: get_mean_metrics(job, trial).get(first) for _, trial in done}
     winner = scores[done[0][1].id] or 0.0
     bars = {trial.id: (winner + trial.interval[0], winner + trial.interval[1]) for _, trial in done if trial.interval}
-    up = Axis.from_values(_label_with_unit(first), [*filter(None, scores.values()), *chain(*bars.values())])
+    up = _label_with_unit(first)
     yield page.render_heading(f"{first} and {' and '.join(others)}" if others else first)
     if bars:
         note = "A trial whose bar reaches the winner's level may be as good, or as far off as the bar's other end."
         yield page.render_paragraph(note, "quiet")
     for name in others:
         device = _describe_device(folder, timed[0]) if name == SPEED_METRIC and timed else ""
-        across = _make_metric_axis(name, trials, _label_with_unit(name) + device)
+        across = _label_with_unit(name) + device
         points = [(mark, trial.metrics.get(name), scores[trial.id]) for mark, trial in done]
-        yield draw_scatter(across, up, points, front=is_front and name in job.objectives, bars=bars)
+        figure = plot_scatter(points, x=across, y=up, bars=bars, has_front=is_front and name in job.objectives)
+        yield render_chart(figure, f"{up} against {across}", marks)
     if not others:
         order = sorted(trial.id for trial in trials)
         points = [(mark, order.index(trial.id) + 1, scores[trial.id]) for mark, trial in done]
-        yield draw_scatter(Axis.from_values("trial", range(1, len(order) + 1)), up, points, bars=bars)
+        yield render_chart(plot_scatter(points, x="trial", y=up, bars=bars), f"{up} of each trial", marks)
+
+
+def _plot_objective(job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark], name: str) -> Figure:
+    spaces = job.space
+    if job.search_fraction is not None:  # the rates on all rows lie between the choices for the sample
+        rates = [trial.values[RATE] for trial in trials]
+        spaces = {RATE: Space(loguniform=(min(rates, default=1.0) / 2, max(rates, default=1.0) * 2))}
+
+    points = []
+    for mark, trial in zip(marks, trials, strict=True):
+        score = get_mean_metrics(job, trial).get(name) if trial.state in ("finished", "stopped") else None
+        points.append((mark, trial.values, score))
+    better = "lower" if job.objectives[name] == "min" else "higher"
+    return plot_hyperparameters(spaces, points, label=f"{name}\n({better} is better)")
 
 
 def _describe_device(folder: Path, trial: Trial) -> str:
@@ -195,18 +216,9 @@ def _describe_device(folder: Path, trial: Trial) -> str:
     return f", on the {'CPU' if plan.device == 'cpu' else 'GPU'} of {' or '.join(plan.machines)}"
 
 
-def _make_metric_axis(name: str, trials: Sequence[Trial], label: str) -> Axis:
-    done = [trial.metrics for trial in trials if trial.state == "finished"]
-    return Axis.from_values(label, [metrics[name] for metrics in done if name in metrics])
-
-
 def _label_with_unit(name: str) -> str:
     unit = get_metric(name).unit
     return f"{name}, {unit}" if unit and unit != name.rpartition(".")[2] else name
-
-
-def _get_objectives(job: SweepJob, trial: Trial) -> list[float | None]:
-    return [trial.metrics.get(name) if trial.state == "finished" else None for name in job.objectives]
 
 
 def _make_marks(job: SweepJob, trials: Sequence[Trial]) -> list[TrialMark]:
@@ -215,18 +227,22 @@ def _make_marks(job: SweepJob, trials: Sequence[Trial]) -> list[TrialMark]:
     names = list_shown_metrics(job, trials)
     marks = []
     for trial in trials:
-        facts = [f"trial {trial.id}: {STATE_LABELS.get(trial.state, trial.state)}, step {trial.step}"]
+        label = STATE_LABELS.get(trial.state, trial.state)
+        facts = [f"trial {trial.id}: {label}, step {trial.step}"]
         facts += [f"{name}: {format_value(trial.metrics.get(name))}" for name in names]
         facts += [f"{key}: {format_value(value)}" for key, value in trial.values.items()]
-        marks.append(TrialMark(trial.id, trial.state, "\n".join(facts), trial.id in on_front, trial is best))
+
+        marker = "o"
+        if trial is best:
+            label = "best"
+        elif trial.id in on_front:
+            label = "Pareto front"
+        elif job.get_phase(trial.values) == "sample":
+            label += " on the sample"
+            marker = "+"
+        tooltip = "\n".join(facts)
+        marks.append(TrialMark(trial.id, trial.state, label, tooltip, marker, trial.id in on_front, trial is best))
     return marks
-
-
-def _render_legend(trials: Sequence[Trial]) -> str:
-    states = [state for state in STATE_LABELS if any(trial.state == state for trial in trials)]
-    keys = [("Pareto front or best", "#c8502d"), *((STATE_LABELS[state], COLORS[state]) for state in states)]
-    parts = (f'<span class="key" style="background:{color}"></span> {label}' for label, color in keys)
-    return f'<p class="quiet">{"&ensp; ".join(parts)}</p>'
 
 
 def _render_table(job: SweepJob, trials: Sequence[Trial]) -> str:

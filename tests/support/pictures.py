@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from pathlib import Path
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from matplotlib.figure import Figure
@@ -14,7 +13,7 @@ PNG = b"\x89PNG\r\n\x1a\n"
 
 
 class BlankFigure:
-    """A stub for a figure and its axes: accepts any call, and saves only the PNG signature."""
+    """A stub for a figure and its axes: accepts any call, and saves an empty picture."""
 
     def __getattr__(self, name: str) -> Any:
         return self
@@ -22,8 +21,11 @@ class BlankFigure:
     def __call__(self, *_: Any, **__: Any) -> Any:
         return self
 
-    def savefig(self, file: Any, **_: Any) -> None:
-        file.write(PNG) if hasattr(file, "write") else Path(file).write_bytes(PNG)
+    def __iter__(self) -> Iterator[Any]:
+        return iter(())
+
+    def savefig(self, file: Any, *, format: str = "png", **_: Any) -> None:
+        file.write(b"<svg></svg>" if format == "svg" else PNG)
 
 
 def blank_figure(size: tuple[float, float]) -> tuple[Any, Any]:

@@ -16,6 +16,7 @@ import matplotlib
 from matplotlib import font_manager
 from matplotlib.colors import to_rgba
 from matplotlib.figure import Figure
+from matplotlib.text import Text
 from matplotlib.ticker import MaxNLocator, PercentFormatter
 
 FONTS = ("DejaVu Sans", "IPAexGothic", "Noto Sans CJK JP", "Noto Sans", "Arial Unicode MS", "Hiragino Sans")
@@ -68,7 +69,7 @@ def plot_losses(events: Sequence[Mapping[str, Any]], path: Path, *, title: str, 
     axis.set(ylabel="loss", xlabel="optimizer step", title=title)
     if steps:
         axis.legend(frameon=False)
-    figure.savefig(path, dpi=140)
+    path.write_bytes(render_png(figure))
 
 
 def plot_metric(
@@ -144,7 +145,7 @@ def plot_learning_curve(curve: Mapping[str, Any], *, title: str) -> bytes:
     axis.minorticks_off()
     better = "lower" if curve["mode"] == "min" else "higher"
     axis.set(xlabel="training examples", ylabel=f"{curve['metric']} ({better} is better)")
-    axis.set_title(f"{title}: {curve['verdict']}", parse_math=False)
+    axis.set_title(f"{title}: {curve['verdict']}")
     figure.legend(loc="outside lower center", ncols=2, frameon=False, fontsize=9)
     return render_png(figure)
 
@@ -189,8 +190,8 @@ def plot_confusion_matrix(counts: Mapping[tuple[str, str], int]) -> bytes:
     axis.imshow(colors, interpolation="nearest")
 
     names = [label if len(label) <= MAX_LABEL_CHARS else label[: MAX_LABEL_CHARS - 1] + "…" for label in labels]
-    axis.set_xticks(range(len(labels)), names, rotation=90, size=font_size, parse_math=False)
-    axis.set_yticks(range(len(labels)), names, size=font_size, parse_math=False)
+    axis.set_xticks(range(len(labels)), names, rotation=90, size=font_size)
+    axis.set_yticks(range(len(labels)), names, size=font_size)
     axis.set(xlabel="predicted", ylabel="expected", axisbelow=True)
     axis.grid(is_large)
     return render_png(figure)
@@ -213,8 +214,21 @@ def cumulative_tokens(events: Sequence[Mapping[str, Any]], steps: Sequence[int])
 
 
 def render_png(figure: Figure) -> bytes:
+    return _render(figure, format="png", dpi=140)
+
+
+def render_svg(figure: Figure) -> str:
+    """An `<svg>` element whose texts can be searched and copied. An artist's `gid` is the id of its group."""
+    with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "lmray"}):
+        document = _render(figure, format="svg", metadata=dict.fromkeys(("Creator", "Date", "Format", "Type"))).decode()
+    return document[document.index("<svg") :]
+
+
+def _render(figure: Figure, **options: Any) -> bytes:
+    for text in figure.findobj(Text):
+        text.set_parse_math(False)  # a user's text between two `$` is no formula
     content = BytesIO()
-    figure.savefig(content, format="png", dpi=140)
+    figure.savefig(content, **options)
     return content.getvalue()
 
 

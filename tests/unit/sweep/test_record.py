@@ -5,12 +5,17 @@ from __future__ import annotations
 import csv
 import io
 import json
+import math
+import re
 from dataclasses import replace
+from xml.etree import ElementTree
 
 import pytest
 
+from lmray.config.search import Space
 from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.progress_state import EtaEstimator
+from lmray.sweep.charts import TrialMark, plot_hyperparameters
 from lmray.sweep.outcome import write_outcome
 from lmray.sweep.pareto import rank_trials
 from lmray.sweep.program import render_progress_table, summarize_progress
@@ -111,6 +116,37 @@ def test_user_text_is_escaped_in_csv_and_html(make, tmp_path):
     assert lines[0]["eval.loss"] == "1.0" and lines[0]["front"] == "1"
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "&lt;b&gt;" in page and "<b>b" not in page and "target_modules: <b>" not in page
+
+
+@pytest.mark.draws
+def test_user_text_stays_text_in_the_charts(make, tmp_path):
+    choices = [r"$\no{$", '<g id="trial:a">']
+    space = {"adapter.target_modules": {"choice": choices}}
+    trials = [trial(id, **{"adapter.target_modules": choice}) for id, choice in zip("ab", choices, strict=True)]
+    write_outcome(tmp_path, make(space=space), trials, status="succeeded", artifact=None)
+
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
+    chart = read_chart(page, "eval.loss by hyperparameter")
+    assert set(choices) <= {text.text for text in chart.findall(".//{*}text")}
+    tooltips = {mark.get("data-name"): mark[0].text for mark in chart.findall(".//*[@data-name]")}
+    assert choices[0] in tooltips["a"] and choices[1] in tooltips["b"]
+
+
+def test_a_trial_is_plotted_at_its_value_and_score_and_without_a_score_on_the_edge():
+    spaces = {"r": Space(choice=(8, 2)), "rate": Space(loguniform=(1e-3, 1e-1))}
+    tried = {"a": ({"r": 2, "rate": 0.5}, 3.0), "b": ({"r": 4}, 4.0), "c": ({"r": 8}, math.nan)}
+    points = [(TrialMark(id, "finished", "", ""), values, score) for id, (values, score) in tried.items()]
+    ranks, rates = plot_hyperparameters(spaces, points, label="loss").axes
+
+    assert [label.get_text() for label in ranks.get_xticklabels()] == ["8", "2", "4"]
+    assert [line.get_xydata().tolist() for line in ranks.lines] == [[[1, 3]], [[2, 4]], [[0, 0]]]
+    assert ranks.get_ylim()[0] > 2, "the edge is no score"
+    assert [line.get_gid() for line in rates.lines] == ["trial:a"]
+    assert rates.get_xscale() == "log" and rates.get_xlim()[0] < 1e-3 and rates.get_xlim()[1] > 0.5
+
+
+def read_chart(page, description):
+    return ElementTree.fromstring(re.search(f'aria-label="{description}">(<svg.*?</svg>)', page, re.DOTALL)[1])
 
 
 def test_a_logged_metric_does_not_shadow_a_searched_field(make, tmp_path):

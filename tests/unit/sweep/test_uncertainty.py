@@ -90,13 +90,13 @@ def test_the_report_begins_with_the_answer(make, trials, tmp_path):
         page.index("winner (002)")
         < page.index("002 wins")
         < page.index("by rank and learning rate")
-        < page.index("Parallel coordinates")
+        < page.index("eval.loss by hyperparameter")
         and "003=" not in page
     )
 
 
 def test_only_an_edited_best_job_is_kept_when_the_winner_changes(make, trials, tmp_path, monkeypatch):
-    for name in ("plot_sweep", "write_report"):
+    for name in ("write_plot", "write_report"):
         monkeypatch.setattr(f"lmray.sweep.outcome.{name}", lambda *_, **__: None)
     job = make(space=SPACE)
     for trial in trials[:2]:
