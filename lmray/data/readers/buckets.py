@@ -1,4 +1,4 @@
-"""A bucket as a read-only fsspec file system, for an installation without s3fs, gcsfs or adlfs.
+"""A bucket as a read-only fsspec file system.
 
 obstore has such an adapter too, but it holds a whole file in memory, and its errors quote signed request URLs.
 """
@@ -18,7 +18,7 @@ from lmray.store.storage.retry import StoreUnavailableError
 
 
 class BucketFileSystem(AbstractFileSystem):
-    """The bucket at `location`, like `s3://BUCKET`. Paths are `BUCKET/KEY`, as those of the other drivers."""
+    """The bucket at `location`, like `s3://BUCKET`. Paths are `BUCKET/KEY`, as those of fsspec's drivers."""
 
     cachable = False  # the environment's credentials may change
 

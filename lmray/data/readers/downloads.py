@@ -76,12 +76,9 @@ def download(url: str, split: Split | None = None) -> Listing:
 
 
 def _open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
-    """The file system of `url`, and the path in it. An installed driver comes first: it may have other credentials."""
-    try:
+    """The file system of `url`, and the path in it. A bucket is read with the client and the credentials of stores."""
+    if not is_bucket_url(url):
         return fsspec.url_to_fs(url)
-    except ImportError:
-        if not is_bucket_url(url):
-            raise
     location, _ = split_bucket_url(url, where="data source")
     return BucketFileSystem(location), url.partition("://")[2].rstrip("/")
 

@@ -1,4 +1,4 @@
-"""Data in a bucket is read with the store's client, unless fsspec has a driver for it."""
+"""Data in a bucket is read with the store's client."""
 
 from __future__ import annotations
 
@@ -12,14 +12,6 @@ import pytest
 from lmray.data.readers.downloads import download
 from lmray.errors import ConfigError, DataError
 from lmray.store.storage.store import open_store
-
-
-@pytest.fixture(autouse=True)
-def no_driver(monkeypatch):
-    def refuse(url):
-        raise ImportError("Install s3fs to access S3")
-
-    monkeypatch.setattr(fsspec, "url_to_fs", refuse)
 
 
 @pytest.fixture
@@ -89,12 +81,12 @@ def test_errors_name_the_cause_and_no_secret(bucket, upload):
         read(f"{bucket}/table")
 
 
-def test_an_installed_driver_comes_first(bucket, bucket_server, tmp_path, monkeypatch):
+def test_an_installed_driver_is_not_used(bucket, upload, tmp_path, monkeypatch):
     file = tmp_path / "rows.jsonl"
     file.write_text('{"text": "by the driver"}')
     monkeypatch.setattr(fsspec, "url_to_fs", lambda url: (fsspec.filesystem("file"), str(file)))
-    bucket_server.requests.clear()
-    assert read(f"{bucket}/rows.jsonl") == ["by the driver"] and not bucket_server.requests
+    upload("rows.jsonl", "by lmray")
+    assert read(f"{bucket}/rows.jsonl") == ["by lmray"]
 
 
 def test_a_key_that_cannot_be_listed_is_named(bucket, upload):
