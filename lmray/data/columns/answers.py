@@ -347,6 +347,11 @@ def _list_second_texts(table: Table) -> list[Column]:
         return []
 
     second = max(others, key=lambda column: column.width)
+    is_dialogue = second.has_word("dialogue dialog conversation transcript") and second.width > first.width
+    if (
+        len(others) == 1 and first.meaning == "body" and is_dialogue
+    ):  # a note is written from a talk, wherever it stands
+        return _doubt_direction(table, second, first)
     has_labels = any(column.kind == "label" and column not in texts for column in table.free)
     if len(others) == 1 and first is texts[0] and _may_follow(second, first, has_labels=has_labels):
         return _doubt_direction(table, first, second)
