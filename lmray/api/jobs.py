@@ -55,6 +55,7 @@ def new_job(
     sheet: str | None = None,
     header_row: int | None = None,
     encoding: str | None = None,
+    quoting: str | None = None,
     address: str | None = None,
     local: bool = False,
     eval: Rows | StrPath | Sequence[StrPath] | None = None,
@@ -78,6 +79,7 @@ def new_job(
         sheet: The sheet of a spreadsheet. The default is the first visible sheet.
         header_row: The row with the column names. By default it is detected.
         encoding: The encoding of the files, if it is not UTF-8.
+        quoting: `csv` if quotes enclose a table's cells, `none` if they are text. By default it is detected.
         address: The dashboard URL of the cluster that reads the data. The default is the cluster that Ray's environment
             variables name, else the saved cluster. Without one, inside a job, or with `$LMRAY_STORE`, this machine.
         local: Work on this machine, and contact no cluster.
@@ -101,7 +103,7 @@ def new_job(
         name = f"data-{digests[0][:8]}"  # under one fixed name, unrelated models would become versions of each other
     model = None if model is None else os.fspath(model)
     columns = parse_value(mapping, "mapping") if isinstance(mapping, str) else mapping and dict(mapping)
-    reading = {"sheet": sheet, "header_row": header_row, "encoding": encoding}
+    reading = {"sheet": sheet, "header_row": header_row, "encoding": encoding, "quoting": quoting}
 
     if location.address is not None:
         if model is not None and os.path.isdir(model):

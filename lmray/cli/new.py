@@ -86,6 +86,10 @@ def train(
         int | None, typer.Option(min=1, help="Row of DATA with the column names. Default: found below titles.")
     ] = None,
     encoding: Annotated[str | None, typer.Option(help="Encoding of DATA, if not UTF-8: cp1252, gb18030, ...")] = None,
+    quoting: Annotated[
+        str | None,
+        typer.Option(help="csv if quotes enclose the cells of DATA, none if they are text. Default: detected."),
+    ] = None,
     eval: Annotated[list[str] | None, typer.Option(metavar="FILE", help=EVAL_HELP)] = None,
 ) -> None:
     """Generate a training job for your data; with --documents or --unlabeled, a pipeline from synthesis to promotion.
@@ -108,7 +112,7 @@ def train(
             documents=documents or [],
             unlabeled=unlabeled or [],
             teacher=teacher,
-            reading={"sheet": sheet, "header_row": header_row, "encoding": encoding},
+            reading={"sheet": sheet, "header_row": header_row, "encoding": encoding, "quoting": quoting},
             on_cluster=CLIENT.get() is not None,
             eval=eval or [],
             overrides=list(filter(is_override, arguments)),

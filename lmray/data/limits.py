@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, BinaryIO
+from typing import Any
 
 from lmray.common.units import human_bytes
 from lmray.errors import DataError
@@ -23,14 +22,6 @@ class LimitError(DataError):
 def make_size_error(where: str) -> LimitError:
     hint = "split it into several rows, or check for a missing line break or closing quote"
     return LimitError(where, "the row is too large", allowed=f"{human_bytes(MAX_ROW_BYTES)} per row", hint=hint)
-
-
-def read_lines(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
-    """Yields numbered lines. Raises LimitError for a line that is too long."""
-    for number, line in enumerate(iter(lambda: file.readline(MAX_ROW_BYTES + 1), b""), start=1):
-        if len(line) > MAX_ROW_BYTES:
-            raise make_size_error(f"{name}:{number}")
-        yield number, line
 
 
 def check_depth(value: dict[str, Any] | list[Any], where: str) -> None:

@@ -31,7 +31,7 @@ def _check_encoding(encoding: str) -> str:
 
 Encoding = Annotated[str, AfterValidator(_check_encoding)]
 RowNumber = Annotated[int, Field(ge=1)]
-READER_FIELDS = {"encoding", "sheet", "header_row"}
+READER_FIELDS = {"encoding", "sheet", "header_row", "quoting"}
 """The fields of a source that are options of `open_source`."""
 
 
@@ -59,12 +59,15 @@ class DataSource(ShortSection):
     """Computes the loss on assistant turns only. False: on every token of a conversation, regardless of `mask_history`.
     Plain text is always fully supervised."""
     encoding: Encoding | None = None
-    """Encoding of files that are not UTF-8 and do not declare one, like `cp1252` or `gb18030`. If unset, such a file is
-    rejected with a list of likely encodings."""
+    """Encoding of files that are not UTF-8 and have no byte order mark, by Python's name, like `cp1252` or
+    `gb18030`. If unset, such a file is rejected."""
     sheet: str | None = None
     """Sheet of an `.xlsx` file. Default: the first visible one."""
     header_row: RowNumber | None = None
     """Number of the row with the column names, in a sheet or a CSV file. Default: found below titles and notes."""
+    quoting: Literal["csv", "none"] | None = None
+    """`csv`: quotes enclose a table's cells, as pandas writes them. `none`: each line is a row, and quotes are text.
+    Default: `csv` with commas and semicolons; with tabs or `|`, as the file shows, and an error if both fit."""
     image_folder: Annotated[str | None, HoldsPath()] = None
     """Folder that relative image paths start from. Default: the folder of the data file."""
     image_files: bool = True
@@ -235,11 +238,14 @@ class PromptSource(ShortSection):
     """Data format: a mapping's name, or columns like `{prompt: question}`. Completions are optional and ignored. With
     `text`, the column is continued without a chat template. Default: detected from the first rows."""
     encoding: Encoding | None = None
-    """Encoding of files that are not UTF-8 and do not declare one, like `cp1252`. If unset, they are rejected."""
+    """Encoding of files that are not UTF-8 and have no byte order mark, like `cp1252`. If unset, they are rejected."""
     sheet: str | None = None
     """Sheet of an `.xlsx` file. Default: the first visible one."""
     header_row: RowNumber | None = None
     """Number of the row with the column names, in a sheet or a CSV file. Default: found below titles and notes."""
+    quoting: Literal["csv", "none"] | None = None
+    """`csv`: quotes enclose a table's cells, as pandas writes them. `none`: each line is a row, and quotes are text.
+    Default: `csv` with commas and semicolons; with tabs or `|`, as the file shows, and an error if both fit."""
     image_folder: Annotated[str | None, HoldsPath()] = None
     """Folder that relative image paths start from. Default: the folder of the data file."""
 

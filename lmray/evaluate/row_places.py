@@ -76,8 +76,7 @@ def _add_sheet_rows(places: Sequence[RowPlace]) -> list[RowPlace]:
         try:
             if not path.is_file() or path.stat().st_size > MAX_SHEET_BYTES:
                 continue
-            # Only quotes, delimiters and line breaks matter here, so any encoding that keeps ASCII will do.
-            numbers = find_sheet_rows(DataFile(path, file, encoding="latin-1"), lines)
+            numbers = find_sheet_rows(DataFile(path, file), lines)
         except (DataError, csv.Error, OSError) as error:
             logger.warning(f"{file}: its listed rows get only their line numbers, and none for a spreadsheet: {error}")
             continue

@@ -66,7 +66,7 @@ def scaffold_training(
     The arguments that are not listed are the options of `lmray new train`.
 
     Args:
-        reading: The sources' `sheet`, `header_row` and `encoding`.
+        reading: The sources' `sheet`, `header_row`, `encoding` and `quoting`.
         on_cluster: Choose the model for the GPUs of the cluster that this process runs on.
         overrides: Changes to the training job, like `data.bad_rows=skip`.
     """

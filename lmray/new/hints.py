@@ -20,10 +20,10 @@ _SECTIONS = "data|model|method|adapter|train|evaluate|resources|output|sharding"
 _OVERRIDE = re.compile(rf"({_SECTIONS})(\.[\w-]+)+=")
 _COMPONENT = re.compile(r"(method|adapter)=(\{.*\}|[^/*?]+)")
 _WHOLE_FIELD = re.compile(r"(name|model|sharding|output|report_to|callbacks|preemptible|priority)=([^*?]+)")
-_SOURCE_FIELD = re.compile(r"`(mapping|sheet|header_row|encoding): ([^`\n]+)`")
+_SOURCE_FIELD = re.compile(r"`(mapping|sheet|header_row|encoding|quoting): ([^`\n]+)`")
 _JOB_FIELD = re.compile(rf"`((?:{_SECTIONS})(?:\.\w+)+): ([^`\n]+)`")
 _SECOND_MAPPING = re.compile(r"; for `lmray new train --embed`, `--mapping [^`\n]+`")
-_OPTION = re.compile(r"`--(mapping|sheet|header-row|encoding|eval|name|model|embed|generate)(?: ([^`\n]+))?`")
+_OPTION = re.compile(r"`--(mapping|sheet|header-row|encoding|quoting|eval|name|model|embed|generate)(?: ([^`\n]+))?`")
 _OVERRIDE_WORD = re.compile(rf"`('?{_OVERRIDE.pattern}[^`\n]*)`")
 
 

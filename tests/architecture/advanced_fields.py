@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-_SOURCE = "encoding sheet header_row image_folder"
+_SOURCE = "encoding sheet header_row quoting image_folder"
 _SAMPLING = "min_p repetition_penalty frequency_penalty presence_penalty"
 _PRUNING = "multiple_of shape keep_heads calibration_rows reconstruct recovery distill"
 _JUDGE = "quantization show_reference explain max_tokens max_unparsed"

@@ -36,8 +36,10 @@ from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.mappings.text import Text
+from lmray.data.readers.csv_files import POSITION_NAME
 
 PLACEHOLDER = "COLUMN"
+NO_HEADER = "the first row looks like an example, so the file has no header"
 MAX_ASSUMPTIONS = 5
 PLACE_WORDS = "book volume chapter verse line chunk"
 """These say where in a work a text stands."""
@@ -107,7 +109,7 @@ def _find_mapping(table: Table) -> Mapping | None:
     if not any(has_words(column) or is_named_input(column) for column in table.free):
         return None
     if _is_headerless(table.columns):
-        table.doubts.append("the first row looks like an example, so the file needs a row of column names above it")
+        table.doubts.append(NO_HEADER)
 
     others = [one for one in table.free if one.kind not in ("id", "date") and one.meaning != "origin"]
     places = [one for one in others if one.is_named(PLACE_WORDS, "number name") and not one.is_prose]
@@ -235,6 +237,8 @@ def _unwrap(columns: Sequence[Column]) -> Sequence[Column]:
 def _is_headerless(columns: Sequence[Column]) -> bool:
     if all(column.name == str(index) for index, column in enumerate(columns)):  # pandas numbers columns without names
         return False
+    if all(POSITION_NAME.fullmatch(column.name) for column in columns):
+        return True
     has_known_name = any(column.meaning and len(column.words) == 1 and column.kind == "text" for column in columns)
     if has_known_name:
         return False

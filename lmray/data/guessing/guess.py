@@ -18,7 +18,7 @@ from lmray.data.columns.inputs import is_material
 from lmray.data.columns.kinds import GUESS_ROWS, Column, list_columns
 from lmray.data.columns.marks import is_rating, marks_split, may_be_split
 from lmray.data.columns.names import COMPLETION_WORDS, find_by_name
-from lmray.data.columns.roles import PLACEHOLDER, Guess, assign_roles, has_unread_input
+from lmray.data.columns.roles import NO_HEADER, PLACEHOLDER, Guess, assign_roles, has_unread_input
 from lmray.data.fields import has_field
 from lmray.data.images.columns import find_named_columns, guess_image_column, is_image_like, list_references
 from lmray.data.mappings.alpaca import Alpaca
@@ -28,6 +28,9 @@ from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.mappings.text import Text
+from lmray.data.readers.csv_files import POSITION_NAME, name_by_position
+from lmray.data.readers.encodings import get_file_type
+from lmray.data.readers.files import WITH_HEADER
 from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.sources.detect import HEAD_ROWS, TOKEN_IDS_COLUMN, detect, find_format
 from lmray.data.spec import DataSource
@@ -291,6 +294,11 @@ def inspect_source(
     if image is not None and mapping is None and isinstance(chosen, Text):  # captions
         chosen = Columns(completion=chosen.column)
         guess = replace(guess, doubt=None, assumption=None)
+    finds_header = options.get("header_row") is None and any(
+        get_file_type(file) in WITH_HEADER for file in opened.files
+    )
+    if guess.doubt == NO_HEADER and finds_header:
+        raise _make_headerless_error(source, guess, head[0], options, decides=decides)
     if guess.doubt is not None:
         hint = "; ".join([*opened.notes, _suggest_mappings(chosen, guess, decides=decides)])
         allowed = "a `prompt`, which may be a list of columns, and a `completion`; `COLUMN.FIELD` is a nested field"
@@ -305,6 +313,25 @@ def inspect_source(
     if filter is not None:  # a written `filter: null` has a meaning of its own
         data_source = data_source.model_copy(update={"filter": filter})
     return GuessedSource(data_source, chosen, rows, guess.assumption)
+
+
+def _make_headerless_error(
+    source: str, guess: Guess, first: DataRow, options: dict[str, Any], *, decides: bool
+) -> UnsureGuessError:
+    """A mapping by the cells of the first row would lose that row, so the hint names the columns by position."""
+    opened, head = read_head(source, **options, columns=tuple(name_by_position(1)), split="train")
+    rows = take_sample(chain(head, opened.rows))
+    advice = "add a row of column names above the first row"
+    if not all(map(POSITION_NAME.fullmatch, first.value)):
+        advice += "; if that row has the names, name them in `--mapping`"
+    if any(get_file_type(file) in (".txt", ".text") for file in opened.files):
+        advice += "; if the lines are running text, add `--mapping '{name: text}'`"
+
+    by_position = assign_roles(list_columns(rows))
+    if by_position.mapping is None or not all(map(POSITION_NAME.fullmatch, rows[0].value)):  # a workbook
+        return UnsureGuessError(first.where, describe_doubt(guess), hint=advice)
+    hint = f"{_suggest_mappings(by_position.mapping, by_position, decides=decides)}; or {advice}"
+    return UnsureGuessError(rows[0].where, describe_doubt(replace(by_position, doubt=NO_HEADER)), hint=hint)
 
 
 def _suggest_mappings(mapping: Mapping, guess: Guess, *, decides: bool) -> str:

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
+from typing import Literal
 
 from lmray.common.units import human_bytes
 from lmray.data.cells.column_types import FieldPath
-from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
-from lmray.data.readers.encodings import BLANK, get_file_type, open_utf8
+from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError, make_size_error
+from lmray.data.readers.encodings import check_decoded, get_file_type, iter_text
 from lmray.data.readers.partitions import Partition
 from lmray.errors import DataError
 
+Quoting = Literal["csv", "none"]
 KNOWN_COLUMNS = (
     "messages",
     "conversations",
@@ -30,6 +32,10 @@ KNOWN_COLUMNS = (
     "passage",
 )
 """The column names that identify a format."""
+CODE_FENCE = re.compile(r"(`{3,}|~{3,})[^`~,;|\t]*")
+"""Matches a line of the Markdown code fence that a file may have been pasted with."""
+SAMPLE_CHARS = 2**16
+MIN_SAMPLE_LINES = 20
 
 
 def raise_error(error: DataError) -> None:
@@ -45,7 +51,7 @@ class DataFile:
     name: str
     """Display name for messages."""
     encoding: str | None = None
-    """Fallback encoding, for a file that is not UTF-8 and does not declare one."""
+    """The encoding of a file that is not UTF-8 and has no byte order mark."""
     columns: tuple[str, ...] = KNOWN_COLUMNS
     """Expected column names, used to tell the header from a title above it."""
     bad_row: Callable[[DataError], None] = raise_error
@@ -60,37 +66,47 @@ class DataFile:
     """The columns that the names of its folders add."""
     find_day_fields: Callable[[], frozenset[FieldPath]] | None = None
     """Returns the fields that have only whole days in all files of the source. Default: those of this file."""
+    quoting: Quoting | None = None
+    """Whether quotes enclose a table's cells, or are ordinary characters. Default: told from the file."""
+    wants_plain_text: bool = False
+    """The job says that the file is running text, whatever shape its lines have."""
 
     @property
     def kind(self) -> str:
         return get_file_type(self.path)
 
-    def open(self) -> BinaryIO:
-        return open_utf8(self.path, self.encoding)
+    def iter_numbered_lines(self) -> Iterator[tuple[int, str]]:
+        """Yields lines that have yet to pass `check_decoded`. Raises LimitError for a line that is too long."""
+        for number, line in enumerate(iter_text(self.path, self.name, self.encoding), start=1):
+            if len(line) > MAX_ROW_BYTES:
+                raise make_size_error(f"{self.name}:{number}")
+            yield number, line
 
-    def read_all(self) -> bytes:
+    def iter_lines(self) -> Iterator[str]:
+        """Yields the lines with their line breaks. Raises DataError for a line that cannot be decoded."""
+        return (check_decoded(line, self.name, number) for number, line in self.iter_numbered_lines())
+
+    def read_all(self) -> str:
         """The whole text. Raises LimitError if it decompresses to too large a size."""
-        size = self.path.stat().st_size
-        limit = max(MAX_UNPACKED_BYTES, 4 * size)
-        content = bytearray()
-        with self.open() as file:
-            while len(content) <= limit and (chunk := file.read(MAX_ROW_BYTES)):
-                content += chunk
-        if len(content) > limit:
-            allowed = f"{human_bytes(limit)} of JSON that is loaded at once"
-            hint = "decompress it, or use JSON lines"
-            raise LimitError(f"{self.name}:1", "is too large when decompressed", allowed=allowed, hint=hint)
-        return bytes(content)
+        limit = max(MAX_UNPACKED_BYTES, 4 * self.path.stat().st_size)
+        pieces = []
+        for piece in iter_text(self.path, self.name, self.encoding, by_line=False):
+            pieces.append(piece)
+            if sum(map(len, pieces)) > limit:
+                allowed = f"{human_bytes(limit)} of JSON that is loaded at once"
+                hint = "decompress it, or use JSON lines"
+                raise LimitError(f"{self.name}:1", "is too large when decompressed", allowed=allowed, hint=hint)
+        return check_decoded("".join(pieces), self.name)
 
-    def read_first_lines(self, count: int = 1) -> list[bytes]:
-        """The first `count` non-blank lines, stripped. An overlong line counts as several."""
+    def read_sample(self) -> list[str]:
+        """The first lines, from which the file's shape is told. An overlong line counts as several."""
         lines = []
-        with self.open() as file:
-            for line in iter(lambda: file.readline(MAX_ROW_BYTES), b""):
-                if stripped := line.strip(BLANK):
-                    lines.append(stripped)
-                if len(lines) == count:
-                    break
+        num_chars = 0
+        for line in iter_text(self.path, self.name, self.encoding):
+            lines.append(line)
+            num_chars += len(line)
+            if num_chars >= MAX_ROW_BYTES or (num_chars >= SAMPLE_CHARS and len(lines) >= MIN_SAMPLE_LINES):
+                break
         return lines
 
     def count_known(self, cells: list[str]) -> int:

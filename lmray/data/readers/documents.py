@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from lmray.config.paths import JOB_FOLDER, glob_files
-from lmray.data.readers.encodings import decode_file, open_utf8
+from lmray.data.readers.encodings import check_decoded, iter_text
 from lmray.data.readers.files import TEXTS
 from lmray.errors import ConfigError, DataError, LmrayError
 
@@ -151,8 +151,7 @@ def _import_parser(name: str, path: Path) -> ModuleType:
 
 
 def _read_text(path: Path, encoding: str | None) -> list[str]:
-    with open_utf8(path, encoding) as file:
-        return [decode_file(file.read(), str(path))]
+    return [check_decoded("".join(iter_text(path, str(path), encoding, by_line=False)), str(path))]
 
 
 def _read_html(path: Path, encoding: str | None) -> list[str]:

@@ -1,47 +1,29 @@
-"""Opens compressed or differently encoded files as UTF-8.
-
-The encoding is never guessed: it comes from a byte order mark or UTF-16's zero bytes, or the job names it.
-"""
+"""Reads a text file, compressed or not. A byte order mark or the job names its encoding, else it is UTF-8."""
 
 from __future__ import annotations
 
-import bz2
 import codecs
-import gzip
 import io
-import json
-import lzma
 import re
-import zlib
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
-import pyarrow as pa
+import webencodings
+from xopen import xopen
 
-from lmray.data.limits import read_lines
+from lmray.data.limits import MAX_ROW_BYTES
 from lmray.errors import DataError
 
-BLANK = b" \t\r\n"
+BLANK = " \t\r\n"
 COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 """Suffixes of compressed files; they follow the suffix of the format."""
-DECOMPRESSION_ERRORS = (EOFError, lzma.LZMAError, zlib.error)
-"""Errors other than OSError from decompressing a truncated or corrupt file."""
-_WESTERN = ("cp1252", "cp1250", "cp1251", "gb18030")
-_EASTERN = ("gb18030", "cp932", "cp949", "big5", "cp1251")
-_OLD_MAC = re.compile(rb"[^\r\n]*\r[^\n]")
-"""Matches if the first line ends in a bare carriage return, as in spreadsheets' "Macintosh" CSV."""
-_WORD = re.compile(rb"[\s\"',;:]")
-_MAX_SHOWN_CHARS = 16
-"""Maximum characters of a word shown in a hint."""
-_CHUNK = 1 << 16
-_DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
-    b"\x1f\x8b": gzip.open,
-    b"BZh": bz2.open,
-    b"\xfd7zXZ": lzma.open,
-    b"\x28\xb5\x2f\xfd": lambda file: pa.CompressedInputStream(pa.PythonFile(file, "r"), "zstd"),
-}
+ENCODING_HINT = (
+    "save it as UTF-8, or set its encoding next to `source`, such as `encoding: cp1252` for Windows in Western Europe, "
+    "`encoding: cp932` in Japan or `encoding: gb18030` in China"
+)
+_UNDECODED_BYTE = re.compile("[\udc80-\udcff]")
 
 
 def get_file_type(path: str | Path) -> str:
@@ -50,114 +32,77 @@ def get_file_type(path: str | Path) -> str:
     return Path(path.stem if path.suffix.lower() in COMPRESSION_SUFFIXES else path).suffix.lower()
 
 
-def open_utf8(path: Path, encoding: str | None = None) -> BinaryIO:
-    """Opens `path` decompressed, as UTF-8 with line feeds and without a byte order mark.
+def iter_text(path: Path, name: str, encoding: str | None = None, *, by_line: bool = True) -> Iterator[str]:
+    """Yields the text of `path` in pieces: lines with their line breaks if `by_line`, unless one is too long for a row.
 
-    `encoding` applies if the file declares none and is not valid UTF-8.
+    Every piece that is used must pass `check_decoded`. That check is left to the caller, so that an invalid byte costs
+    only its own row. Raises DataError, for the file `name`, and OSError.
     """
-    detected = detect_encoding(path)
-    if detected == "utf-8" and encoding and not _is_utf8(path):
-        detected = encoding
-    file = _open_decompressed(path)
-    head = file.peek(_CHUNK)
-    if _OLD_MAC.match(head) or not detected.startswith("utf-8"):
-        return io.BufferedReader(_Transcoder(file, detected))
-    if detected == "utf-8-sig":
-        file.read(len(codecs.BOM_UTF8))
-    return file
+    try:
+        codec = _choose_codec(path, encoding)
+        with _decompress(path) as file:
+            text = io.TextIOWrapper(file, codec, errors="surrogateescape", newline="")
+            read = text.readline if by_line else text.read
+            piece = read(MAX_ROW_BYTES + 1).removeprefix("\ufeff")
+            if "\0" in piece[:4]:  # UTF-16 and UTF-32 of Latin letters are valid UTF-8
+                hint = "save it as UTF-8, or set its encoding next to `source`, such as `encoding: utf-16-le`"
+                raise DataError(f"{name}:1", "is not UTF-8: it begins with zero bytes", hint=hint)
+            while piece:
+                yield piece
+                piece = read(MAX_ROW_BYTES + 1)
+    except (DataError, OSError):
+        raise
+    except UnicodeError as error:
+        raise DataError(name, f"does not match its declared encoding: {error}", hint=ENCODING_HINT) from None
+    except Exception as error:  # every decompressor has its own exception types
+        raise DataError(name, f"cannot be decompressed: {error}", hint="copy or compress it again") from None
 
 
-def detect_encoding(path: Path) -> str:
-    """The encoding that the file's first bytes declare; `utf-8` by default."""
-    with _open_decompressed(path) as file:
-        return json.detect_encoding(file.peek(4)[:4])
+def check_decoded(text: str, name: str, line: int = 1) -> str:
+    """Returns `text`, which begins on `line` of the file `name`. Raises DataError if a byte of it was not decoded."""
+    invalid = None if text.isascii() else _UNDECODED_BYTE.search(text)
+    if invalid is None:
+        return text
+    before = text[: invalid.start()]
+    line += before.count("\n")
+    offset = len(before.rpartition("\n")[2].encode())
+    found = f"is not UTF-8 at byte {offset} of the line"
+    raise DataError(f"{name}:{line}", found, hint=ENCODING_HINT)
 
 
-def _open_decompressed(path: Path) -> io.BufferedReader:
-    """Detects compression by magic bytes, because browsers decompress `x.csv.gz` and keep the name."""
-    file = open(path, "rb")  # noqa: SIM115
-    head = file.peek(6)
-    decompress = next((decompress for magic, decompress in _DECOMPRESSORS.items() if head.startswith(magic)), None)
-    return io.BufferedReader(decompress(file)) if decompress else file
+@contextmanager
+def _decompress(path: Path) -> Iterator[BinaryIO]:
+    # Given no name, xopen goes by the content. Browsers decompress `x.csv.gz`, and keep its name.
+    with (
+        open(path, "rb") as named,
+        open(named.fileno(), "rb", closefd=False) as nameless,
+        xopen(nameless, "rb", threads=0) as file,
+    ):
+        yield file
 
 
-class _Transcoder(io.RawIOBase):
-    """Transcodes `file` from `encoding` to UTF-8 with line feeds. Raises UnicodeError for invalid input."""
+def _choose_codec(path: Path, encoding: str | None) -> str:
+    # One `encoding` serves all files of a job, and most encodings would turn UTF-8 into other letters without an error.
+    if encoding is None or _has_utf8_letters(path):
+        encoding = "utf-8"
+    codec = codecs.lookup(encoding)
+    if codec.name.startswith("utf-32"):  # its mark begins like that of UTF-16
+        return codec.name
 
-    def __init__(self, file: BinaryIO, encoding: str):
-        decoder = codecs.getincrementaldecoder(encoding)()
-        self._file = file
-        self._decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
-        self._buffer = b""
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: bytearray | memoryview) -> int:
-        at_end = False
-        while not self._buffer and not at_end:
-            chunk = self._file.read(_CHUNK)
-            at_end = not chunk
-            self._buffer = self._decoder.decode(chunk, final=at_end).encode("utf-8", "surrogatepass")
-        data = self._buffer[: len(buffer)]
-        self._buffer = self._buffer[len(buffer) :]
-        buffer[: len(data)] = data
-        return len(data)
-
-    def close(self) -> None:
-        self._file.close()
-        super().close()
+    decoder = webencodings.IncrementalDecoder(webencodings.Encoding(codec.name, codec))
+    with _decompress(path) as file:
+        decoder.decode(file.read(len(codecs.BOM_UTF8)), final=True)
+    assert decoder.encoding is not None
+    return decoder.encoding.codec_info.name
 
 
-def _is_utf8(path: Path) -> bool:
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    with _open_decompressed(path) as file:
+def _has_utf8_letters(path: Path) -> bool:
+    """Whether the file is valid UTF-8, and more than ASCII."""
+    has_letters = False
+    with _decompress(path) as file:
         try:
-            while chunk := file.read(_CHUNK):
-                decoder.decode(chunk)
-            decoder.decode(b"", final=True)
+            for text in codecs.iterdecode(iter(lambda: file.read(2**16), b""), "utf-8"):
+                has_letters |= not text.isascii()
         except UnicodeDecodeError:
             return False
-    return True
-
-
-def iter_lines(file: BinaryIO, name: str) -> Iterator[str]:
-    return (decode_line(line, f"{name}:{number}") for number, line in read_lines(file, name))
-
-
-def decode_line(line: bytes, where: str) -> str:
-    """Decodes `line`. Raises DataError with a hint that shows it in likely encodings."""
-    try:
-        return line.decode("utf-8")
-    except UnicodeDecodeError as error:
-        found = f"is not UTF-8 at byte {error.start} of the line"
-        raise DataError(where, found, hint=_suggest_encodings(line, error.start)) from None
-
-
-def decode_file(content: bytes, name: str) -> str:
-    """Decodes a whole file. Raises DataError like `decode_line`."""
-    try:
-        return content.decode("utf-8")
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        found = f"is not UTF-8 at byte {error.start}"
-        hint = _suggest_encodings(content, error.start)
-        raise DataError(f"{name}:{line}", found, hint=hint) from None
-
-
-def _suggest_encodings(content: bytes, offset: int) -> str:
-    """A hint that shows the word at `offset` in each plausible encoding, so that the user can pick one."""
-    before = content[max(0, offset - _CHUNK) : offset]
-    after = content[offset : offset + _CHUNK]
-    word = _WORD.split(before)[-1] + _WORD.split(after)[0]
-    is_eastern = 2 * sum(byte > 127 for byte in word) > len(word)
-    readings: dict[str, str] = {}
-    candidates = _EASTERN if is_eastern else _WESTERN
-    for codec in candidates:
-        with suppress(UnicodeDecodeError):
-            text = word.decode(codec)
-            if text.isprintable():
-                readings.setdefault(text[:_MAX_SHOWN_CHARS], codec)
-    shown = [f"`encoding: {codec}` for `{text}`" for text, codec in readings.items()]
-    advice = "save it as UTF-8"
-    return f"{advice}, or set its encoding next to `source`: {', '.join(shown)}" if shown else advice
+    return has_letters

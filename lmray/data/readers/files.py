@@ -25,12 +25,13 @@ from lmray.data.fields import has_field
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.data.readers.arrow_types import ArrowConverter, collect_day_fields, list_time_columns
 from lmray.data.readers.blocks import RowBlock, parse_pieces
-from lmray.data.readers.csv_files import CsvDialect, read_csv, sniff_dialect
-from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, raise_error
-from lmray.data.readers.encodings import DECOMPRESSION_ERRORS, detect_encoding, get_file_type, iter_lines
+from lmray.data.readers.csv_files import read_csv
+from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, Quoting, raise_error
+from lmray.data.readers.encodings import get_file_type
 from lmray.data.readers.excel import read_excel
-from lmray.data.readers.json_files import read_json_pieces, read_json_rows
+from lmray.data.readers.json_files import read_json_pieces
 from lmray.data.readers.partitions import Partition, PartitionColumns
+from lmray.data.readers.text_files import read_text
 from lmray.data.values import drop_nulls
 from lmray.errors import DataError
 
@@ -44,8 +45,6 @@ SUFFIXES = (*TABLES, *TEXTS)
 BATCH_ROWS = 1024
 BINARY_BATCH_ROWS = 16
 """Rows per batch of a table that may have embedded images."""
-TEXT_CHUNK_CHARS = 65_536
-"""After this many characters, the next blank line ends a text row; after four times as many, any line does."""
 _MAY_HOLD_NAN = re.compile(r"float|double|timestamp|extension")
 """Matches the name of an Arrow type that has NaN or NaT, at any depth."""
 
@@ -62,17 +61,18 @@ def read_rows(
     header_row: int | None = None,
     partitions: tuple[Partition, ...] = (),
     find_day_fields: Callable[[], frozenset[FieldPath]] | None = None,
+    quoting: Quoting | None = None,
 ) -> Iterator[DataRow]:
     """Yields the records of `path` with their locations: `file:line` for JSON lines, text and CSV, else `file:row`.
 
-    `display_name` replaces the path in messages; the other options are as in `DataFile`. A text file is one row with
-    the column `text`, or several if it is longer than TEXT_CHUNK_CHARS, so that a single-file corpus can be split and
+    `display_name` replaces the path in messages; the other options are as in `DataFile`. Running text is one row with
+    the column `text`, or several if it is long, so that a single-file corpus can be split and
     streamed. Raises DataError; errors of single rows go to `bad_row`.
     """
     columns = (*KNOWN_COLUMNS, *columns)
     name = display_name or str(path)
     file = DataFile(path, name, encoding, columns, bad_row, sheet, note, header_row, partitions, find_day_fields)
-    return parse_pieces(read_pieces(file), bad_row)
+    return parse_pieces(read_pieces(replace(file, quoting=quoting)), bad_row)
 
 
 def read_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:
@@ -109,53 +109,10 @@ def _is_parquet(path: Path) -> bool:
 def _explain_file_errors(name: str) -> Iterator[None]:
     try:
         yield
-    except DECOMPRESSION_ERRORS as error:
-        raise DataError(name, f"cannot be decompressed: {error}", hint="copy or compress it again") from None
-    except UnicodeError as error:
+    except UnicodeError as error:  # in a cell of a Parquet or Arrow file
         raise DataError(name, f"does not match its declared encoding: {error}", hint="save it as UTF-8") from None
     except OSError as error:
         raise DataError(name, f"cannot be read: {error.strerror or error}") from None
-
-
-def _read_text(file: DataFile) -> Iterator[DataRow]:
-    if file.kind != ".md" and (rows := _try_read_table(file)):
-        yield from rows
-        return
-    name = file.name
-    chunk = list[str]()
-    size = 0
-    first_line = 1
-    with file.open() as opened:
-        for number, line in enumerate(iter_lines(opened, name), start=1):
-            chunk.append(line.removesuffix("\r\n") + "\n" if line.endswith("\r\n") else line)
-            size += len(line)
-            if size >= TEXT_CHUNK_CHARS and (not line.strip() or size >= 4 * TEXT_CHUNK_CHARS):
-                yield DataRow(f"{name}:{first_line}", {"text": "".join(chunk)})
-                chunk = []
-                size = 0
-                first_line = number + 1
-    if chunk:
-        yield DataRow(f"{name}:{first_line}", {"text": "".join(chunk)})
-
-
-def _try_read_table(file: DataFile) -> Iterator[DataRow] | None:
-    """The rows of a JSON or CSV file that has a text suffix; None for actual text."""
-    if file.header_row is not None:
-        return read_csv(file)
-    first = next(iter(file.read_first_lines()), b"")
-    if first.startswith(b"{"):
-        with suppress(ValueError, RecursionError):
-            return read_json_rows(file) if file.count_known(list(json.loads(first))) else None
-    dialect = _sniff_table(file)
-    return read_csv(file, dialect) if dialect else None
-
-
-def _sniff_table(file: DataFile) -> CsvDialect | None:
-    """The dialect of a table saved as text: its header has known columns, or it is Excel's tab-separated UTF-16."""
-    dialect = sniff_dialect(file)
-    is_tab_separated = dialect.is_rectangular and dialect.delimiter == "\t"
-    is_sheet = is_tab_separated and (dialect.num_known_columns or detect_encoding(file.path).startswith("utf-16"))
-    return dialect if dialect.num_known_columns > 1 or is_sheet else None
 
 
 def _read_parquet(file: DataFile) -> Iterator[RowBlock]:
@@ -322,5 +279,5 @@ _READERS = {
     ".parquet": _read_parquet,
     ".arrow": _read_arrow,
     ".xlsx": read_excel,
-    **dict.fromkeys(TEXTS, _read_text),
+    **dict.fromkeys(TEXTS, read_text),
 }

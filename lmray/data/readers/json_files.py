@@ -9,18 +9,21 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from lmray.data.base import DataRow
-from lmray.data.limits import MAX_DEPTH, check_depth, read_lines
+from lmray.data.limits import MAX_DEPTH, check_depth
 from lmray.data.readers.blocks import RowBlock, iter_batches, parse_pieces
 from lmray.data.readers.data_file import DataFile
-from lmray.data.readers.encodings import BLANK, decode_file, decode_line
+from lmray.data.readers.encodings import BLANK, check_decoded, iter_text
 from lmray.errors import DataError
 
 _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" else float(name))
 """pandas writes missing values as `NaN`."""
+_FENCE_LINE = re.compile(r"^ *(`{3,}|~{3,})[\w =.-]*\r?$", re.MULTILINE)
+"""Matches a line of a Markdown code fence. No line of JSON looks like that, so dropping it loses nothing."""
 _SPACE = re.compile(r"\s*")
 PANDAS_HINT = 'pandas writes rows with `to_json(path, orient="records", lines=True)`'
 _CELL_KEYS = {"role", "from", "content", "value", "text", "type"}
@@ -35,7 +38,7 @@ class JsonLines:
     """A `RowBlock` of numbered lines of the file `name`."""
 
     name: str
-    lines: list[tuple[int, bytes]]
+    lines: list[tuple[int, str]]
 
     @property
     def num_bytes(self) -> int:
@@ -58,26 +61,32 @@ def read_json_rows(file: DataFile) -> Iterator[DataRow]:
 
 def read_json_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:
     """Like `read_json_rows`, but JSON lines stay unparsed."""
-    first, second, *_ = [*file.read_first_lines(2), b"", b""]
-    if first.startswith(b"["):
-        yield from _number_rows(file, _parse(decode_file(file.read_all(), file.name), f"{file.name}:1"))
+    stripped = (line.strip(BLANK) for line in iter_text(file.path, file.name, file.encoding))
+    filled = (line for line in stripped if line and not _FENCE_LINE.match(line))
+    first, second, *_ = [*islice(filled, 2), "", ""]
+    if first.startswith("["):
+        yield from _number_rows(file, _parse(_read_unfenced(file), f"{file.name}:1"))
     elif second and _is_multiline(file, first):
         yield from _read_objects(file)
     else:
-        with file.open() as opened:
-            lines = read_lines(opened, file.name)
-            yield from _split_lines(file, lines) if second else _parse_lines(file, lines, is_single_line=True)
+        lines = (line for line in file.iter_numbered_lines() if not _FENCE_LINE.match(line[1]))
+        yield from _split_lines(file, lines) if second else _parse_lines(file, lines, is_single_line=True)
 
 
-def _split_lines(file: DataFile, lines: Iterable[tuple[int, bytes]]) -> Iterator[JsonLines]:
+def _read_unfenced(file: DataFile) -> str:
+    """The whole text, in which the lines of a code fence are blank."""
+    return _FENCE_LINE.sub("", file.read_all())
+
+
+def _split_lines(file: DataFile, lines: Iterable[tuple[int, str]]) -> Iterator[JsonLines]:
     for batch in iter_batches(lines, lambda line: (1, len(line[1])), max_rows=BLOCK_LINES, max_bytes=BLOCK_BYTES):
         yield JsonLines(file.name, batch)
 
 
-def _is_multiline(file: DataFile, first: bytes) -> bool:
+def _is_multiline(file: DataFile, first: str) -> bool:
     """True if the object that starts on the line `first` continues on later lines."""
-    if file.kind != ".json" or not first.startswith(b"{"):
-        return first == b"{"
+    if file.kind != ".json" or not first.startswith("{"):
+        return first == "{"
     try:
         json.loads(first)
     except (ValueError, RecursionError) as error:
@@ -85,7 +94,7 @@ def _is_multiline(file: DataFile, first: bytes) -> bool:
     return False
 
 
-def _parse_lines(file: DataFile, lines: Iterable[tuple[int, bytes]], *, is_single_line: bool) -> Iterator[DataRow]:
+def _parse_lines(file: DataFile, lines: Iterable[tuple[int, str]], *, is_single_line: bool) -> Iterator[DataRow]:
     """Parses JSON lines. A file's only line may hold a table, and any line may hold LMFlow instances."""
     name = file.name
     for number, line in lines:
@@ -93,8 +102,8 @@ def _parse_lines(file: DataFile, lines: Iterable[tuple[int, bytes]], *, is_singl
             continue
         where = f"{name}:{number}"
         try:
-            may_be_deep = line.count(b"[") + line.count(b"{") > MAX_DEPTH
-            row = _make_row(where, _parse(decode_line(line, where), where), may_be_deep=may_be_deep)
+            may_be_deep = line.count("[") + line.count("{") > MAX_DEPTH
+            row = _make_row(where, _parse(check_decoded(line, name, number), where), may_be_deep=may_be_deep)
             is_table = is_single_line or (len(row.value) == 2 and is_lmflow(row.value))
             rows = extract_rows(row.value, file, name if is_single_line else where) if is_table else None
         except DataError as error:
@@ -110,7 +119,7 @@ def _parse_lines(file: DataFile, lines: Iterable[tuple[int, bytes]], *, is_singl
 
 def _read_objects(file: DataFile) -> Iterator[DataRow]:
     """Reads concatenated objects of any number of lines, or a single object that holds a table."""
-    text = decode_file(file.read_all(), file.name)
+    text = _read_unfenced(file)
     values = []
     offset = _skip_whitespace(text, 0)
     while offset < len(text):

@@ -22,12 +22,12 @@ from lmray.config.paths import JOB_FOLDER, glob_paths, is_relative
 from lmray.data.base import DataRow, Mapping
 from lmray.data.fields import list_parents
 from lmray.data.readers import digits
-from lmray.data.readers.blocks import RowBlock
-from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, raise_error
+from lmray.data.readers.blocks import RowBlock, parse_pieces
+from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, Quoting, raise_error
 from lmray.data.readers.dataset_info import is_entry, read_entry
 from lmray.data.readers.downloads import download, is_url
 from lmray.data.readers.encodings import get_file_type
-from lmray.data.readers.files import SUFFIXES, read_pieces, read_rows, scan_day_fields
+from lmray.data.readers.files import SUFFIXES, read_pieces, scan_day_fields
 from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.folders import Listing, find_glob_root, select_in_folder, select_matches
 from lmray.data.readers.partitions import find_partitions
@@ -72,6 +72,7 @@ def open_source(
     sheet: str | None = None,
     split: Split | None = None,
     header_row: int | None = None,
+    quoting: Quoting | None = None,
 ) -> OpenedSource:
     """Opens `source` with the job's `mapping`. `split` selects files in a folder that has several splits; the other
     options are those of `read_rows`. Raises DataError if nothing is found."""
@@ -86,6 +87,7 @@ def open_source(
             sheet=sheet,
             split=split,
             header_row=header_row,
+            quoting=quoting,
         )
         inputs = (*inner.inputs, entry.definition, dump(entry.mapping))
         rows = map(entry.adapt, inner.rows)
@@ -108,6 +110,7 @@ def open_source(
         sheet=sheet,
         split=split,
         header_row=header_row,
+        quoting=quoting,
     )
 
 
@@ -121,6 +124,7 @@ def _open_files(
     sheet: str | None,
     split: Split | None,
     header_row: int | None,
+    quoting: Quoting | None,
 ) -> OpenedSource:
     """Opens a `source` that consists of files, local or downloaded; the arguments are those of `open_source`."""
     listing = download(source, split) if is_url(source) else _list_local_files(source, mapping, split)
@@ -138,18 +142,7 @@ def _open_files(
 
     def read(path: Path) -> Iterator[DataRow]:
         assert path in hashed, f"the mapping's input files omit {path}"
-        return read_rows(
-            path,
-            urls.get(path),
-            columns=columns,
-            encoding=encoding,
-            bad_row=bad_row,
-            sheet=sheet,
-            header_row=header_row,
-            note=notes.append,
-            partitions=listing.partitions.get(path, ()),
-            find_day_fields=find_day_fields,
-        )
+        return parse_pieces(split_file(path), bad_row)
 
     def split_file(path: Path) -> Iterator[DataRow | RowBlock]:
         file = DataFile(
@@ -163,6 +156,8 @@ def _open_files(
             note=notes.append,
             partitions=listing.partitions.get(path, ()),
             find_day_fields=find_day_fields,
+            quoting=quoting,
+            wants_plain_text=set(columns) == {"text"},  # the mapping `text`, or a LLaMA-Factory corpus
         )
         return read_pieces(file)
 

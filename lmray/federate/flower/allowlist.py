@@ -131,7 +131,7 @@ _DATA: Rule = {
         "mapping": _MAPPING,
         **_each(REFUSED, "image_folder filter"),
         **_each(TEXT, "encoding sheet"),
-        **_each(PLAIN, "fraction weight assistant_only_loss header_row image_files max_rows"),
+        **_each(PLAIN, "fraction weight assistant_only_loss header_row quoting image_files max_rows"),
     },
     **_each(PLAIN, "max_length over_long mask_history mask_after_eos packing bad_rows train_fraction seed"),
     "score_seen_rows": PLAIN,

@@ -138,6 +138,7 @@ class DataOptions(RequestSection):
     sheet: Column = None
     header_row: RowNumber | None = None
     encoding: Annotated[Encoding, Field(pattern=r"^[A-Za-z0-9_-]{1,32}$")] | None = None
+    quoting: Literal["csv", "none"] | None = None
     bad_rows: Literal["error", "skip"] | None = None
 
 

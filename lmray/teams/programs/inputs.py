@@ -16,6 +16,8 @@ API_HINTS = {
     SKIP_OPTION: '`"lmray": {"bad_rows": "skip"}`',
     "`sheet: NAME`": '`"lmray": {"sheet": "NAME"}`',
     "`header_row: NUMBER`": '`"lmray": {"header_row": NUMBER}`',
+    "`quoting: csv`": '`"lmray": {"quoting": "csv"}`',
+    "`quoting: none`": '`"lmray": {"quoting": "none"}`',
     "`method: dpo`": '`"method": {"type": "dpo"}`',
     "`method: sft`": '`"method": {"type": "supervised"}`',
     "raise `data.max_length`, or set `data.over_long: truncate`": "shorten the rows",

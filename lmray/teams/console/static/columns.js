@@ -11,6 +11,7 @@ const ROLES = {
   context: ["Extra input", "Optional. Follows the input."],
   system: ["System prompt", "Optional. Precedes the input."],
 };
+const QUOTINGS = [["", "Automatic"], ["csv", "They enclose cells (csv)"], ["none", "They are text (none)"]];
 const ENCODINGS = [
   ["", "UTF-8"], ["cp1252", "Western European (cp1252)"], ["cp1250", "Central European (cp1250)"],
   ["cp1251", "Cyrillic (cp1251)"], ["cp1253", "Greek (cp1253)"], ["cp1254", "Turkish (cp1254)"],
@@ -112,6 +113,8 @@ export function readerFields(file, preview, reading, change) {
     /\.(xlsx|[ct]sv)$/i.test(file.filename) && field("Header row", headerRow, "The row with the column names."),
     Boolean(reading.encoding || preview.error?.includes("is not UTF-8"))
       && field("Encoding", select(ENCODINGS, reading.encoding ?? "", choose("encoding")), "The one that reads right."),
+    Boolean(reading.quoting || preview.error?.includes("`quoting: none`"))
+      && field("Quotes", select(QUOTINGS, reading.quoting ?? "", choose("quoting")), "What they mean in this file."),
   ];
 }
 

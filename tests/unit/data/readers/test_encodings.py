@@ -39,11 +39,32 @@ def test_zstandard_is_read(tmp_path):
     assert read(tmp_path / "x.jsonl.zst", zstd(LINES)) == VALUES
 
 
-@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-32"])
-def test_declared_encoding_is_used(tmp_path, encoding):
-    assert read(tmp_path / "x.jsonl", LINES.decode().encode(encoding)) == VALUES
-    with pytest.raises(DataError, match="declared encoding"):
-        read(tmp_path / "x.jsonl", LINES.decode().encode(encoding) + b"\xdc")
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress, zstd])
+def test_a_damaged_compressed_file_is_refused(tmp_path, compress):
+    packed = compress(LINES * 1000)
+    with pytest.raises(DataError, match=r"cannot be (decompressed|read)"):
+        read(tmp_path / "x.jsonl.gz", packed[:12] + b"\xff" * 20 + packed[32:])
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_a_byte_order_mark_is_followed(tmp_path, encoding):
+    content = f"\ufeff{LINES.decode()}".encode(encoding)
+    assert read(tmp_path / "x.jsonl", content) == read(tmp_path / "x.jsonl", content, encoding="cp1252") == VALUES
+    with pytest.raises(DataError, match="encoding"):
+        read(tmp_path / "x.jsonl", content + b"\xdc")
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])
+def test_wide_encodings_without_that_mark_must_be_named(tmp_path, encoding):
+    with pytest.raises(DataError, match="`encoding: "):
+        read(tmp_path / "x.txt", "one\ntwo".encode(encoding))
+    assert read(tmp_path / "x.csv", "a\nb\n".encode(encoding), encoding=encoding) == ["b"]
+
+
+def test_an_invalid_byte_costs_one_row_of_json_lines(tmp_path):
+    errors = []
+    assert read(tmp_path / "x.jsonl", b'{"a": "\xe4"}\n' + LINES, bad_row=errors.append) == VALUES
+    assert [error.where[-2:] for error in errors] == [":1"]
 
 
 @pytest.mark.parametrize(
@@ -55,11 +76,11 @@ def test_declared_encoding_is_used(tmp_path, encoding):
         ("x.csv", "안녕", "cp949"),
     ],
 )
-def test_encodings_are_suggested_and_never_guessed(tmp_path, name, word, encoding):
+def test_other_encodings_are_named_and_never_guessed(tmp_path, name, word, encoding):
     content = {"x.csv": f"a,b\n{word},1\n", "x.json": f'[{{"a": "{word}"}}]', "x.txt": f"a\nsay {word}"}[name]
     with pytest.raises(DataError, match="is not UTF-8") as caught:
         read(tmp_path / name, content.encode(encoding))
-    assert f"`encoding: {encoding}` for `{word}`" in (caught.value.hint or "")
+    assert "`encoding: " in (caught.value.hint or "")
     (row,) = read_rows(tmp_path / name, encoding=encoding)
     assert word in "".join(map(str, row.value.values()))
 

@@ -1,0 +1,112 @@
+"""The shape of its lines decides how a `.txt` file is read, and a mapping to paste reads all of a file's rows."""
+
+import json
+import re
+
+import pytest
+
+from lmray.config import Document, decode
+from lmray.config.reader import parse_value
+from lmray.data.guessing.guess import UnsureGuessError, inspect_source
+from lmray.data.mappings.text import Text
+from lmray.data.readers.files import read_rows
+from lmray.data.readers.sources import open_source
+from lmray.data.spec import DataSource
+from lmray.errors import DataError
+
+THINGS = {"billing": "invoice", "hardware": "monitor", "network": "wifi"}
+PAIRS = [(f"The {thing} of room {room} is wrong.", team) for room in range(10) for team, thing in THINGS.items()]
+
+
+def write(path, form, header=""):
+    path.write_text(header + "".join(form.format(text=text, label=label) + "\n" for text, label in PAIRS))
+    return str(path)
+
+
+def read_by_hint(source):
+    """The prompts and completions that the first mapping in the guess's error gives."""
+    with pytest.raises(UnsureGuessError, match="no header") as caught:
+        inspect_source(source)
+    pasted = re.findall(r"--mapping '(.+?)'", str(caught.value.hint))[0]
+    mapping = decode(DataSource, Document("test", {"source": source, "mapping": parse_value(pasted, "test")})).mapping
+    examples = map(mapping.to_example, open_source(source, mapping).rows)
+    return [(example.messages[0]["content"], example.completion) for example in examples]
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        *("{text}\t{label}", "{label}\t{text}", "{text}\t{label}\t{label}", "{text};{label}", "{text},{label}"),
+        *("{text}|{label}", "{text} ||| {label}", "{text} => {label}", "{text}@{label}", "{text}, {label}"),
+        *("__label__{label} {text}", "{text} __label__{label}", "{label}: {text}", "[{label}] {text}"),
+        *("{label} {text}", "{label} - {text}", "{label}, {text}", "{text} ({label})", "{text} {label}"),
+    ],
+)
+def test_labeled_lines_stop_with_a_mapping_that_reads_every_line(tmp_path, form):
+    source = write(tmp_path / "train.txt", form)
+    assert read_by_hint(source) == PAIRS
+    assert [row.value for row in open_source(source, Text()).rows] == [{"text": (tmp_path / "train.txt").read_text()}]
+
+
+@pytest.mark.parametrize("name", ["faq.csv", "faq.tsv", "faq.txt"])
+def test_a_table_of_two_texts_without_a_header_keeps_its_first_row(tmp_path, name):
+    pairs = [(f"Where is parcel number {n} now?", f"Parcel {n} is on its way to you.") for n in range(30)]
+    (tmp_path / name).write_text("".join(f"{question}\t{answer}\n" for question, answer in pairs))
+    assert read_by_hint(str(tmp_path / name)) == pairs
+
+
+@pytest.mark.parametrize(
+    ("form", "header"),
+    [
+        ("{text}\t{label}", "Frage\tKategorie\n"),
+        ("{text},{label}", "Frage,Kategorie\n"),
+        ("{text};{label}", "Frage;Kategorie\n"),
+        ('{{"Frage": "{text}", "Kategorie": "{label}"}}', ""),
+        ('{{"Frage": "{text}", "Kategorie": "{label}"}}', "```jsonl\n"),
+    ],
+)
+def test_columns_may_have_any_names(tmp_path, form, header):
+    guessed = inspect_source(write(tmp_path / "train.txt", form, header))
+    assert (guessed.mapping.prompt, guessed.mapping.completion) == ("Frage", "Kategorie")
+    assert [tuple(row.value.values()) for row in guessed.rows] == PAIRS
+
+
+@pytest.mark.parametrize("form", ['["{text}", "{label}"]', "{{'sentence': '{text}', 'intent': '{label}'}}"])
+def test_lines_that_only_look_like_json_rows_are_refused(tmp_path, form):
+    with pytest.raises(DataError, match="JSON"):
+        inspect_source(write(tmp_path / "train.txt", form))
+
+
+@pytest.mark.parametrize("form", ["{text}", "\t{text}", "- {text}", "{text} Please, look at it.", "{text} And so on,"])
+def test_running_text_stays_text(tmp_path, form):
+    assert inspect_source(write(tmp_path / "book.txt", form)).mapping == Text()
+
+
+def test_a_column_may_hold_its_own_name(tmp_path):
+    (tmp_path / "t.csv").write_text("mail,spam\nBuy it all now,spam\nSee you at noon,ham\n")
+    assert [row.value["spam"] for row in read_rows(tmp_path / "t.csv")] == ["spam", "ham"]
+
+
+@pytest.mark.parametrize("name", ["x.jsonl", "x.json", "x.txt"])
+@pytest.mark.parametrize("as_array", [False, True])
+def test_json_may_have_its_code_fence(tmp_path, name, as_array):
+    rows = [{"Frage": "Write it", "Antwort": "```\nx\n```"}, {"Frage": "a", "Antwort": "b"}]
+    text = json.dumps(rows, indent=1) if as_array else "\n".join(map(json.dumps, rows))
+    (tmp_path / name).write_text(f"```json\n{text}\n```\n")
+    assert [row.value for row in read_rows(tmp_path / name)] == rows
+
+
+def test_a_note_is_written_from_its_dialogue(tmp_path):
+    rows = [
+        {
+            "ID": n,
+            "section_header": ("GENHX", "ALLERGY")[n % 2],
+            "section_text": f"The patient has had a cough for {n} days.",
+            "dialogue": f"Doctor: How long have you had that cough? Patient: It began about {n} days ago.",
+        }
+        for n in range(30)
+    ]
+    (tmp_path / "mts.json").write_text(json.dumps(rows))
+    with pytest.raises(UnsureGuessError) as caught:
+        inspect_source(str(tmp_path / "mts.json"))
+    assert "{prompt: dialogue, completion: section_text}" in re.findall(r"--mapping '(.+?)'", str(caught.value.hint))[0]
