@@ -110,7 +110,7 @@ class ModelCall:
 
         It spells out the system message and the temperature. `question` is that of a decision model.
         """
-        text = self._make_placeholder()
+        text = self.make_placeholder()
         temperature = self.temperature or 0
         if self.route == DECISION_ROUTE:
             return {"model": model, "input": text, "questions": [question]}
@@ -136,7 +136,8 @@ class ModelCall:
             body["tools"] = ["<TOOL>"]
         return body
 
-    def _make_placeholder(self) -> str:
+    def make_placeholder(self) -> str:
+        """An input as the rows had it, with placeholders in angle brackets."""
         text = "<INPUT>"
         if self.input_separator is not None:
             text = self.input_separator.join(f"<{column.upper()}>" for column in self.input_columns)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 import subprocess
 from contextlib import closing
@@ -16,8 +18,9 @@ import torch
 from peft import PeftModel
 
 from lmray.inference.engines._remote.process import ServerProcess
+from lmray.models.call import ModelCall
 from lmray.models.exporting.export import export
-from lmray.models.exporting.modelfile import make_go_template
+from lmray.models.exporting.modelfile import make_go_template, render_modelfile
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.models.templates.qwen import Qwen
@@ -25,6 +28,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import CHATML
+from tests.contracts.test_export_calls import adapter, base, register, write  # noqa: F401
 from tests.vllm.adapters import MODEL, save_adapter
 
 pytestmark = pytest.mark.slow
@@ -52,6 +56,13 @@ def ollama(tmp_path):
     def create(name: str, modelfile: Path) -> None:
         subprocess.run([program, "create", name, "--file", modelfile], env=environment, check=True, capture_output=True)
 
+    def run_readme(folder: Path) -> str:
+        """Runs the README's commands for Ollama, and returns what the last one prints."""
+        for line in re.findall(r"^ollama .*", (folder / "README.md").read_text(encoding="utf-8"), re.MULTILINE):
+            command = [program, *shlex.split(line)[1:]]
+            done = subprocess.run(command, env=environment, cwd=folder, check=True, capture_output=True, input=b"")
+        return done.stdout.decode()
+
     def chat(name: str, messages: list[dict[str, str]], **fields):
         options = {"temperature": 0, "num_predict": NUM_TOKENS, "num_ctx": 512, "num_thread": 1}
         body = {"model": name, "messages": messages, "stream": False, "options": options, **fields}
@@ -62,7 +73,7 @@ def ollama(tmp_path):
         httpx.Client(base_url=url, trust_env=False, timeout=300) as client,
     ):
         server.wait_until_healthy(url, 120)
-        yield SimpleNamespace(create=create, chat=chat)
+        yield SimpleNamespace(create=create, chat=chat, run_readme=run_readme)
     shutil.rmtree(tmp_path / "models")
 
 
@@ -84,7 +95,7 @@ def assert_same_prompts(ollama, name: str, tokenizer) -> None:
 
 
 def test_prompts_and_greedy_answers_are_the_models_own(ollama, tmp_path):
-    base, adapter = find_model(MODEL), save_adapter(tmp_path / "adapter", seed=1, r=4)
+    base, adapter = find_model(MODEL), save_adapter(tmp_path / "adapter", seed=1, r=4)  # noqa: F811
     artifacts = Artifacts(open_store())
     artifacts.register("tuned", adapter, base={"source": MODEL, "revision": base.revision, "digest": base.digest})
     export(artifacts, artifacts.find("tuned"), tmp_path / "export", "gguf", gguf_type="f32")
@@ -110,3 +121,28 @@ def test_prompts_and_greedy_answers_are_the_models_own(ollama, tmp_path):
     assert_same_prompts(ollama, "other", tokenizer)
     replace_template("{{ raise_exception('no') if messages[0].role == 'assistant' }}" + CHATML)
     assert "does not allow this order" in ollama.chat("other", make_messages(["assistant", "user"]))["error"]
+
+
+@pytest.mark.parametrize("message", ["Be brief.", 'Read what follows """ and\u3000this.'])
+def test_the_readme_gets_the_system_message_and_the_greedy_answer(message, ollama, adapter, base, write):  # noqa: F811
+    ModelCall(decoding="greedy", system_message=message).save(adapter)
+    register(adapter, base)
+    folder = write("gguf")
+    with open(folder / "Modelfile", "a") as file:  # this model never stops
+        file.write("PARAMETER num_predict 4\nPARAMETER num_thread 1\n")
+    printed = ollama.run_readme(folder)
+
+    tokenizer = load_tokenizer(base)
+    messages = [{"role": "system", "content": message}, {"role": "user", "content": "<INPUT>"}]
+    ids = torch.tensor([tokenizer.encode(render(tokenizer, messages), add_special_tokens=False)])
+    model = PeftModel.from_pretrained(load_model(base, "float32"), adapter)
+    output = model.generate(ids, max_new_tokens=4, do_sample=False, repetition_penalty=1.0)
+    assert printed.strip() == tokenizer.decode(output[0, ids.shape[1] :])
+    for asked, whole in ((messages[1:], messages), (make_messages(["system", "user"]),) * 2):
+        reply = ollama.chat("tuned", asked, _debug_render_only=True)
+        assert reply["_debug_info"]["rendered_template"] == render(tokenizer, whole)
+
+    (folder / "chat_template.jinja").write_text("{{ messages[-1].content }}")
+    (folder / "Modelfile").write_text(render_modelfile(folder, "tuned.gguf"))
+    ollama.create("other", folder / "Modelfile")
+    assert "llama-server" in ollama.chat("other", messages)["error"]

@@ -17,6 +17,7 @@ from lmray.models.exporting.base_config import read_object, restore_config
 from lmray.models.exporting.base_tokenizer import SETTINGS_FILE, restore_tokenizer
 from lmray.models.loading.chat_folder import METADATA_SUFFIXES
 from lmray.models.loading.source import ARTIFACT_PREFIX, CONVERTED, find_model
+from lmray.models.loading.tokenizer import CALL_MARK, remove_call_line
 from lmray.models.saved import CONFIG, SavedBase
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.storage.files import write_atomic
@@ -60,6 +61,11 @@ def restore_base_files(
                 with suppress(ArtifactError):  # the saved file stays, and the warning covers that too
                     restore(folder, None, trust_remote_code=trust_remote_code)
     _warn_of_refused_scaling(artifact, folder)
+
+    # The base model may be an export itself, whose system message is not this model's.
+    for path in folder.rglob("*.jinja"):
+        if (content := path.read_bytes()).startswith(CALL_MARK.encode()):
+            write_atomic(path, remove_call_line(content.decode()).encode())
 
 
 def _find_base_files(artifacts: Artifacts, artifact: Artifact, scratch: Path, *, for_merge: bool) -> Path | None:

@@ -1,4 +1,5 @@
-"""The model card of a published artifact: base model, training setup, evaluation results and usage.
+"""The README of an export. On the Hub, it is a model card: base model, training setup, evaluation results and usage.
+In a folder, it has only the usage.
 
 It never contains training data or local paths.
 """
@@ -7,11 +8,13 @@ from __future__ import annotations
 
 import json
 import re
+import tempfile
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 
@@ -20,14 +23,11 @@ from lmray.common.units import human_count
 from lmray.config.tree import get_value
 from lmray.errors import ArtifactError, LmrayError
 from lmray.models.builtin import BUILTIN_MODELS
-from lmray.models.call import ModelCall
-from lmray.models.chat import CALL_FILE, DECISION_FILE, HEAD_FILE
-from lmray.models.kinds import CausalLm, ImageTextToText, get_model_kind
+from lmray.models.exporting.adapter_base import find_base_config
+from lmray.models.exporting.usage import Usage
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation, parse_cached_repo_id
-from lmray.models.loading.load import load_config
-from lmray.models.loading.source import ARTIFACT_PREFIX, CONVERTED, open_saved_model
+from lmray.models.loading.source import ARTIFACT_PREFIX, CONVERTED
 from lmray.models.saved import ADAPTER_CONFIG, SavedBase, SavedModel
-from lmray.models.vision.processor import ImageProcessor
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.stages import read_store_json
 from lmray.store.artifacts.version_recipe import VersionRecipe, read_recipe
@@ -44,35 +44,6 @@ PIPELINE_TAGS = {
     "rerank": "text-ranking",
 }
 """The Hub's `pipeline_tag` for each task. A decision model has none: no pipeline would ask its question."""
-TASK_NOTES = {
-    "decide": (
-        f"It is a decision model, and its chat may be nonsense. `{DECISION_FILE}` has the question that it was trained "
-        "on, and the token that stands for each choice. Served by lmray, it answers at `/v1/decisions`."
-    ),
-    "reward": "It is a reward model: its one logit is the score of a conversation in its chat template.",
-    "embed": "It is an embedder: `encode_query` and `encode_document` turn texts into vectors.",
-    "rerank": "It is a reranker: `predict` scores pairs of a query and a document.",
-}
-HEAD_NOTE = (
-    f"It is an embedder that decides: a linear head in `{HEAD_FILE}` gives each choice in `{DECISION_FILE}` a "
-    "probability. Served by lmray, it answers at `/v1/decisions`."
-)
-HEAD_CODE = f"""\
-model = SentenceTransformer(str(folder))
-head = json.loads((folder / "{HEAD_FILE}").read_text())
-weight = torch.tensor(head["weight"])
-bias = torch.tensor(head["bias"])
-question = json.loads((folder / "{DECISION_FILE}").read_text(encoding="utf-8"))
-temperature = (question["calibration"] or {{}}).get("temperature", 1.0)
-
-
-def decide(texts):
-    cut = {{"text": {{"max_length": head["max_length"], "truncation": True}}}}  # as in training
-    embeddings = model.encode_query(texts, processing_kwargs=cut, convert_to_tensor=True).float().cpu()
-    features = normalize(embeddings[:, : weight.shape[1]], dim=1)
-    probabilities = ((features @ weight.T + bias) / temperature).softmax(dim=1)
-    return [dict(zip(question["choices"], row)) for row in probabilities.tolist()]"""
-POOLING_CLASSES = {"embed": "SentenceTransformer", "rerank": "CrossEncoder"}
 HYPERPARAMETERS = (
     "data.max_length", "train.learning_rate", "train.optim.name", "train.lr_scheduler_type.name",
     "train.global_batch_size",
@@ -88,26 +59,52 @@ _PUBLIC_DATA = re.compile(r"[a-z]+:(?![/\\])\S+")
 _ID = re.compile(r"[\w.\-]+/[\w.\-]+", re.ASCII)
 
 
+class RenderedUsage(NamedTuple):
+    paragraphs: list[str]
+    takes_images: bool
+
+
 @dataclass(frozen=True)
 class ModelCard:
     """The card of `artifact`, published as `repo` in `format`; `folder` holds the exported files. `repo` is empty for
-    an embedder with a head that stays in that folder."""
+    an export that stays in that folder."""
 
     artifacts: Artifacts
     artifact: Artifact
     repo: str
     format: str
     folder: Path
+    trust_remote_code: bool = False
 
     def render(self) -> str:
+        if not self.repo:
+            return "\n\n".join([f"# {self.artifact.ref}", *self._usage.paragraphs]) + "\n"
+
         head = yaml.safe_dump(self._make_front_matter(), sort_keys=False, allow_unicode=True)
-        title = self.repo.partition("/")[2] or self.artifact.name
+        title = self.repo.partition("/")[2]
         parts = [f"# {title}", self._render_summary(), *self._render_sections()]
         return f"---\n{head}---\n\n" + "\n\n".join(parts) + "\n"
 
     @cached_property
     def _saved(self) -> SavedModel:
-        return SavedModel.from_artifact(self.artifacts, self.artifact)
+        return SavedModel.from_artifact(self.artifacts, self.artifact, trust_remote_code=self.trust_remote_code)
+
+    @cached_property
+    def _usage(self) -> RenderedUsage:
+        with tempfile.TemporaryDirectory() as scratch:
+            base_folder = None
+            if self.format == "peft":
+                with suppress(LmrayError):  # an adapter can be exported without its base model
+                    base_folder = find_base_config(
+                        self.artifacts,
+                        self._saved.base,
+                        Path(scratch),
+                        for_merge=False,
+                        trust_remote_code=self.trust_remote_code,
+                    )
+            base_id = self.base.id if self.repo else None
+            usage = Usage(self._saved, self.artifact.name, self.format, self.folder, base_folder, self.repo, base_id)
+            return RenderedUsage(list(usage.render()), usage.takes_images)
 
     @cached_property
     def base(self) -> PublicModel:
@@ -123,7 +120,7 @@ class ModelCard:
         license = {"license": self.base.license} if self.base.license else {}
         library = "sentence-transformers" if self._saved.pooling else LIBRARIES[self.format]
         tag = PIPELINE_TAGS.get(self._saved.task)
-        if tag and self._takes_images:
+        if tag and self._usage.takes_images:
             tag = "image-text-to-text"
         pipeline = {"pipeline_tag": tag} if tag else {}
         return {"library_name": library, **base, **license, **pipeline, "tags": tags}
@@ -176,84 +173,16 @@ class ModelCard:
                 yield name.removeprefix("eval."), f"{value:.4g}", shown, metric.help if metric else ""
 
     def _render_usage(self) -> Iterator[str]:
-        if self._saved.has_head:
-            yield HEAD_NOTE
-        elif note := TASK_NOTES.get(self._saved.task):
-            yield note
-        call = ModelCall.from_folder(self.folder) or ModelCall()
-        if call.system_message:
-            yield f"It was trained with the system message in `{CALL_FILE}`. Begin each conversation with that message."
-        elif "system" in call.row_parts:
-            yield "It was trained with a system message, which this repository does not include."
+        yield from self._usage.paragraphs
         if self.format.startswith("gguf"):
-            (file,) = (path.name for path in self.folder.glob("*.gguf"))
-            merged = f"--hf-repo {self.repo} --hf-file {file}"
-            adapter = f"--model BASE_MODEL.gguf --lora {file}"
-            yield f"```sh\nllama-cli {merged if self.format == 'gguf' else adapter}\n```"
             return
-        yield "```python\n" + "\n".join(self._list_loading_lines()) + "\n```"
         if self._saved.task == "reward":
             yield "With lmray, as a reward of `grpo` or `raft`:"
             yield f"```yaml\nrewards: [{{name: model, source: {self.repo}}}]\n```"
             return
         yield "With lmray, to evaluate, serve or fine-tune it:"
         base_flag = f" --base {self.base.source or 'FOLDER'}" if self.format == "peft" else ""
-        source = f"{HUB_PREFIX}{self.repo}" if self.repo else "."
-        yield f"```sh\nlmray artifacts add {source} --name {self.artifact.name}{base_flag}\n```"
-
-    def _list_loading_lines(self) -> list[str]:
-        """The Python code that loads the model with the head of its task."""
-        if self._saved.has_head:
-            return self._list_head_lines()
-        if pooling := self._saved.pooling:
-            model_class = POOLING_CLASSES[pooling]
-            return [f"from sentence_transformers import {model_class}", "", f'model = {model_class}("{self.repo}")']
-
-        base = self.base.id or "FOLDER OF THE BASE MODEL"
-        tokenizer = self.repo if (self.folder / "tokenizer_config.json").is_file() else base
-        if self._saved.task == "reward":
-            auto_class = "AutoModelForSequenceClassification"
-        else:
-            auto_class = (ImageTextToText if self._takes_images else CausalLm).auto_class.__name__
-        has_processor = self._takes_images and (tokenizer == base or ImageProcessor.find(self.folder))
-        name, loader = ("processor", "AutoProcessor") if has_processor else ("tokenizer", "AutoTokenizer")
-        lines = [f"from transformers import {auto_class}, {loader}", ""]
-        if self.format == "peft":
-            lines[:1] = ["from peft import PeftModel", *lines[:1]]
-            lines += [f'base = {auto_class}.from_pretrained("{base}")']
-            if self._saved.base.chat.tokens:
-                # The adapter has rows for the added tokens, which the base model may lack.
-                suffix = ".tokenizer" if has_processor else ""
-                lines += [f'num_tokens = len({loader}.from_pretrained("{tokenizer}"){suffix})']
-                lines += ["base.resize_token_embeddings(max(num_tokens, base.get_input_embeddings().num_embeddings))"]
-            lines += [f'model = PeftModel.from_pretrained(base, "{self.repo}")']
-        else:
-            lines += [f'model = {auto_class}.from_pretrained("{self.repo}")']
-        return [*lines, f'{name} = {loader}.from_pretrained("{tokenizer}")']
-
-    def _list_head_lines(self) -> list[str]:
-        """The Python code that gives the probabilities of `/v1/decisions`."""
-        imports = [
-            "import torch",
-            "from sentence_transformers import SentenceTransformer",
-            "from torch.nn.functional import normalize",
-        ]
-        folder = 'Path(".")  # the folder of this file'
-        if self.repo:
-            imports.insert(1, "from huggingface_hub import snapshot_download")
-            folder = f'Path(snapshot_download("{self.repo}"))'
-        return ["import json", "from pathlib import Path", "", *imports, "", f"folder = {folder}", HEAD_CODE]
-
-    @cached_property
-    def _takes_images(self) -> bool:
-        """Whether it is a multimodal model, or an adapter of one."""
-        if self.format.startswith("gguf") or not self._saved.is_language_model:
-            return False
-        try:
-            folder = self.folder if self.format == "hf" else open_saved_model(self._saved).folder
-            return get_model_kind(load_config(folder)).takes_images
-        except LmrayError:  # remote code, or a base model that is not at hand
-            return ImageProcessor.find(self.folder) is not None
+        yield f"```sh\nlmray artifacts add {HUB_PREFIX}{self.repo} --name {self.artifact.name}{base_flag}\n```"
 
     def _fields(self) -> Mapping[str, Any]:
         return self._plan.get("fields", {})
@@ -319,13 +248,6 @@ class PublicModel:
     """How the model differs from the one that `id` names."""
     license: str | None = None
     """The Hub's license identifier, if known."""
-
-
-def write_head_card(artifacts: Artifacts, artifact: Artifact, folder: Path) -> None:
-    """Writes the card into the export in `folder`, if `artifact` has a head: no library applies a head by itself."""
-    if HEAD_FILE in artifact.files:
-        card = ModelCard(artifacts, artifact, "", "hf", folder)
-        (folder / "README.md").write_text(card.render(), encoding="utf-8")
 
 
 def find_public_model(source: str | None, artifacts: Artifacts) -> PublicModel:

@@ -12,12 +12,18 @@ from pathlib import Path
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, LmrayError
-from lmray.models.call import PENALTIES, TRUNCATIONS, ModelCall
+from lmray.models.call import ModelCall
 from lmray.models.chat import CALL_FILE, DECISION_FILE
 from lmray.models.exporting.adapter_base import find_base_config, name_base
-from lmray.models.exporting.base_config import read_object
 from lmray.models.exporting.base_files import restore_base_files
-from lmray.models.exporting.card import ADAPTER_FORMATS, write_head_card
+from lmray.models.exporting.base_tokenizer import SETTINGS_FILE
+from lmray.models.exporting.call_defaults import (
+    needs_call_line,
+    write_call_into_gguf,
+    write_call_into_templates,
+    write_decoding,
+)
+from lmray.models.exporting.card import ADAPTER_FORMATS, ModelCard
 from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.fidelity import Fidelity, Sequences, check_fidelity
 from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapter
@@ -25,24 +31,21 @@ from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, TENSOR_TYPES, chec
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program
 from lmray.models.exporting.modelfile import MODELFILE, render_modelfile
 from lmray.models.loading.adapter_keys import match_adapter_to_base
-from lmray.models.loading.load import load_empty_model
+from lmray.models.loading.load import load_empty_model, load_tokenizer
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_base, find_model, open_saved_model
 from lmray.models.pooling.spec import save_prompts
 from lmray.models.saved import CHAT_SETTINGS_FILE, SavedBase, SavedModel, copy_call_files
-from lmray.store.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
+from lmray.store.artifacts.artifact import Artifact, Artifacts, name_unquantized
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.store.storage.files import write_json
+from lmray.store.storage.files import write_atomic, write_json
 from lmray.store.storage.scratch import check_new_folder, open_scratch
 
 FORMATS = ("hf", "peft", "gguf", "gguf-lora")
 DTYPES = ("auto", "float32", "bfloat16")
 GGUF_TYPES = ("auto", *TENSOR_TYPES, *K_QUANT_TYPES)
 QUANTIZED_TYPES = ("q8_0", *K_QUANT_TYPES)
-GREEDY_TEMPERATURE = 1e-6
-"""Stands for greedy decoding in a generation config. vLLM ignores `do_sample`. With a temperature of 0, transformers
-would refuse to save the config once it is changed, as its `Trainer` does to the special tokens."""
 FIDELITY_FILE = "quantization.json"
 REFUSED_HINT = "choose another scheme; `--no-compare` writes this one as it is"
 logger = get_logger(__name__)
@@ -84,7 +87,7 @@ def export(
     tokenizer are the base model's own files, with the changes of the job; see `restore_base_files`. Without
     `with_system_message`, no file holds the system message that the version records; see `remove_system_message`.
     With `may_widen`, a merge whose update the base model's dtype would round away is written in float32, unless `dtype`
-    or `gguf_type` names a type.
+    or `gguf_type` names a type. Every export has a README with the lines that call it.
 
     Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, a base model that is missing
     or has changed since training, or a quantized file that is far from the original; CapacityError if `gguf_type` needs
@@ -120,35 +123,36 @@ def export(
 
         is_merged = format not in ADAPTER_FORMATS
         restore_base_files(artifacts, artifact, written, for_merge=is_merged, trust_remote_code=trust_remote_code)
-        write_decoding(written)
         if not with_system_message:
             remove_system_message(written, saved)
-        if format == "gguf":  # only now, because the Modelfile repeats the system message
-            name = GGUF_FILE if saved.weights == "gguf" else f"{artifact.name}.gguf"
-            (written / MODELFILE).write_text(render_modelfile(written, name), encoding="utf-8")
+        _write_call(written, saved, format)  # only now, because it repeats the system message
         report_system_message(written)
-        write_head_card(artifacts, artifact, written)
+        card = ModelCard(artifacts, artifact, "", format, written, trust_remote_code)
+        write_atomic(written / "README.md", card.render().encode())
         scratch.move_to(written, target)
         on_written()
     return fidelity
 
 
-def write_decoding(folder: Path) -> None:
-    """Makes the decoding with which the model in `folder` was scored the default of transformers and vLLM."""
-    path = folder / "generation_config.json"
+def _write_call(folder: Path, saved: SavedModel, format: str) -> None:
+    """Makes the call in `folder` the default of the tools that load a full model. PEFT takes such defaults from the
+    base model, so only the README has an adapter's call."""
     call = ModelCall.from_folder(folder)
-    if call is None or not path.is_file():
+    if format == "peft" or not saved.is_language_model:
+        return
+    if format == "gguf-lora":  # the README passes this template to llama.cpp
+        write_call_into_templates(folder, load_tokenizer(folder, chat=False))
         return
 
-    config = {key: value for key, value in read_object(path).items() if key not in PENALTIES}
-    if call.temperature is not None:
-        config = {key: value for key, value in config.items() if key not in TRUNCATIONS}
-        config |= {"do_sample": True, "temperature": call.temperature, "top_k": 0}  # transformers' default is 50
-    elif call.decoding == "greedy":
-        config |= {"do_sample": True, "temperature": GREEDY_TEMPERATURE}
-    else:
-        return
-    write_json(path, config)
+    write_decoding(folder, trust_remote_code=saved.trust_remote_code)
+    if format == "gguf":
+        (file,) = folder.glob("*.gguf")
+        if call is not None:
+            write_call_into_gguf(file, call, write_call_into_templates(folder, load_tokenizer(folder, chat=False)))
+        (folder / MODELFILE).write_text(render_modelfile(folder, file.name), encoding="utf-8")
+    elif needs_call_line(folder):
+        tokenizer = load_tokenizer(folder, chat=False, trust_remote_code=saved.trust_remote_code)
+        write_call_into_templates(folder, tokenizer)
 
 
 def _copy_files(folder: Path, target: Path, artifact: Artifact, progress: ProgressCallback) -> None:
@@ -184,7 +188,7 @@ def _write_adapter(
     restore = partial(restore_base_files, artifacts, artifact, for_merge=False, trust_remote_code=trust_remote_code)
     name_base(target, base, model, copy_into=copy_into, restore=restore)
     if base.rope_scaling is not None:
-        hint = f"load the base model with {{{base.rope_scaling}}}, or use `--format hf`, whose config has it"
+        hint = f"load the base model with {{{base.rope_scaling}}}, as README.md does, or use `--format hf`"
         logger.warning("%s was trained with RoPE scaling, which PEFT does not apply; hint: %s", artifact.ref, hint)
 
 
@@ -194,6 +198,14 @@ def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type:
     for option, value, allowed in options:
         if value not in allowed:
             raise ArtifactError(f"{option} `{value}`", "unknown", allowed=", ".join(allowed))
+    if DECISION_FILE in artifact.files and (format.startswith("gguf") or artifact.gguf_file is not None):
+        source = artifact.ref if artifact.gguf_file is None else name_unquantized(artifact.name)
+        found = "is a decision model, and as GGUF it would answer without its question and its labels"
+        hint = (
+            f"`lmray artifacts export {source} exported` writes a model with the lines that call it. For Ollama or "
+            "llama.cpp, train a model that writes its labels: `lmray new train FILE --generate`"
+        )
+        raise ArtifactError(f"artifact `{artifact.ref}`", found, hint=hint)
     if artifact.gguf_file is not None and (format, gguf_type) != ("gguf", "auto"):
         hint = f"other formats come from `{name_unquantized(artifact.name)}`"
         raise ArtifactError(f"artifact `{artifact.ref}`", "is a GGUF file", allowed="--format gguf", hint=hint)
@@ -244,6 +256,9 @@ def _write_gguf_adapter(opened: OpenedModel, artifact: Artifact, target: Path, t
         raise ArtifactError(f"artifact `{artifact.ref}`", found, hint=hint)
     target.mkdir()
     copy_call_files(opened.adapter, target)
+    # For the chat template, to which training may have added a system role. An imported adapter may have no tokenizer.
+    has_tokenizer = (opened.adapter / SETTINGS_FILE).is_file()
+    load_tokenizer(opened.adapter if has_tokenizer else opened.folder, chat=False).save_pretrained(target)
     write_gguf_adapter(
         opened.adapter,
         load_empty_model(opened.folder),
@@ -292,7 +307,9 @@ def report_system_message(folder: Path) -> None:
     call = ModelCall.from_folder(folder)
     if call is not None and call.system_message:
         names = [CALL_FILE, *_list_files_with(call.system_message, folder)]
-        logger.info("note: the export holds the model's system message, in %s", ", ".join(names))
+        if (folder / MODELFILE).is_file():  # a merged GGUF export, whose files may spell the message otherwise
+            names += [MODELFILE, *(path.name for path in folder.glob("*.gguf"))]
+        logger.info("note: the export holds the model's system message, in %s", ", ".join(dict.fromkeys(names)))
 
 
 def remove_system_message(folder: Path, saved: SavedModel) -> None:

@@ -9,7 +9,7 @@ head. Mistral is also written as `llama`. If its head count does not divide its 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import prod
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import gguf
 import numpy as np
 import torch
-from gguf import GGMLQuantizationType, GGUFWriter, LlamaFileType, SpecialVocab, TokenType
+from gguf import GGMLQuantizationType, GGUFReader, GGUFValueType, GGUFWriter, LlamaFileType, SpecialVocab, TokenType
 from gguf.quants import quant_shape_to_byte_shape, quantize
 
 from lmray.common.heartbeat import HEARTBEAT
@@ -226,6 +226,32 @@ def write_tensors(
         progress("writing tensors", len(tensors), len(tensors))
     finally:
         writer.close()
+
+
+def replace_metadata(file: Path, values: Mapping[str, str | int | float]) -> None:
+    """Gives the GGUF `file` the metadata `values`. The tensors follow the metadata, so they are copied."""
+    reader = GGUFReader(file)
+    copy = file.with_suffix(".rewritten")
+    writer = GGUFWriter(copy, reader.fields[gguf.Keys.General.ARCHITECTURE].contents())
+    for key, field in reader.fields.items():
+        is_in_header = key == gguf.Keys.General.ARCHITECTURE or key.startswith("GGUF.")
+        if not is_in_header and key not in values:
+            writer.add_key_value(key, field.contents(), field.types[0], sub_type=field.types[-1])
+    for key, value in values.items():
+        writer.add_key_value(key, value, GGUFValueType.get_type(value))
+    for tensor in reader.tensors:
+        writer.add_tensor_info(tensor.name, tensor.data.shape, tensor.data.dtype, tensor.n_bytes, tensor.tensor_type)
+
+    try:
+        writer.write_header_to_file()
+        writer.write_kv_data_to_file()
+        writer.write_ti_data_to_file()
+        for tensor in reader.tensors:
+            HEARTBEAT.beat(f"copying {tensor.name}")
+            writer.write_tensor_data(tensor.data)
+    finally:
+        writer.close()
+    copy.replace(file)
 
 
 def _quantize_in_chunks(tensor: torch.Tensor, type: GGMLQuantizationType) -> np.ndarray:

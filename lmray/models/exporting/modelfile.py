@@ -16,7 +16,6 @@ from jinja2 import TemplateError
 
 from lmray.common.logs import get_logger
 from lmray.models.call import ModelCall
-from lmray.models.chat import CALL_FILE
 from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
 
 if TYPE_CHECKING:
@@ -34,7 +33,7 @@ _TURNS = ("user", "assistant", "user", "assistant", "user")
 _ORDINARY = (("user",), _TURNS, ("system", *_TURNS))
 """Conversations that a template must allow."""
 _MESSAGES = (
-    '{{ $previous := "start" }}{{ range $index, $_ := .Messages }}{{ $role := .Role }}'
+    "{{ range $index, $_ := .Messages }}{{ $role := .Role }}"
     '{{ if and (eq .Role "system") (eq $index 0) }}{{ $role = "prompt" }}{{ end }}'
     '{{ if and (eq .Role "assistant") (eq (len (slice $.Messages $index)) 1) }}{{ $role = "end" }}{{ end }}'
     '{{ template "separator" (print $previous " " $role) }}{{ .Content }}{{ $previous = $role }}{{ end }}'
@@ -43,32 +42,35 @@ _MESSAGES = (
 """A final assistant message follows the generation prompt: by Ollama's convention, the model continues it."""
 _REFUSAL = '{{ template "the model\'s chat template does not allow this order of roles" . }}'
 """Go templates cannot raise; this fails with an error that has the name of the missing template."""
+_UNTRANSLATED = '{{ template "the model\'s chat template has no translation for Ollama; use llama-server" . }}'
+"""Without a template, Ollama would guess one, or send the bare text."""
 logger = get_logger(__name__)
 
 
 def render_modelfile(folder: Path, gguf_name: str) -> str:
     """The Modelfile for the export `gguf_name`, in the same folder, of the model in `folder`."""
     tokenizer: Any = load_tokenizer(folder, chat=False)
+    call = ModelCall.from_folder(folder) or ModelCall()
+    message = call.system_message
+    is_quoted = bool(message) and _can_quote(str(message))
+
     lines = [f"FROM ./{gguf_name}"]
-    if (template := make_go_template(tokenizer) if tokenizer.chat_template else None) is not None:
-        lines.append(f'TEMPLATE """{template}"""')
-    elif tokenizer.chat_template:
-        logger.warning(f"the chat template cannot be translated for Ollama; add a TEMPLATE to the {MODELFILE}")
+    if tokenizer.chat_template:
+        template = make_go_template(tokenizer, None if is_quoted else message)
+        if template is None:
+            logger.warning("the chat template has no translation for Ollama, which refuses requests; use llama-server")
+        lines.append(f'TEMPLATE """{template or _UNTRANSLATED}"""')
     stop_ids = sorted({*read_stop_token_ids(folder), tokenizer.eos_token_id} - {None})
     stops = [tokenizer.decode([token_id]) for token_id in stop_ids]
     lines += [f'PARAMETER stop "{stop}"' for stop in stops if re.fullmatch(r'[^"\n]+', stop)]
     lines.append("PARAMETER repeat_penalty 1")  # Ollama's default of 1.1 changes even greedy completions
 
-    call = ModelCall.from_folder(folder) or ModelCall()
     if call.decoding == "greedy":
         lines.append("PARAMETER temperature 0")
     elif call.temperature is not None:  # by default, Ollama samples from only the likeliest tokens
         lines += [f"PARAMETER temperature {call.temperature:g}", "PARAMETER top_k 0", "PARAMETER top_p 1"]
-    if message := call.system_message:
-        if _can_quote(message):
-            lines.append(f'SYSTEM """{message}"""')
-        else:
-            logger.warning(f"a {MODELFILE} cannot quote the system message in {CALL_FILE}; send it with each request")
+    if is_quoted:
+        lines.append(f'SYSTEM """{message}"""')
     return "\n".join(lines) + "\n"
 
 
@@ -77,15 +79,26 @@ def _can_quote(text: str) -> bool:
     return '"""' not in text and all(character.isprintable() or character in "\t\r\n" for character in text)
 
 
-def make_go_template(tokenizer: PreTrainedTokenizerBase) -> str | None:
-    """None unless the chat template writes the same text between messages wherever they are in a conversation."""
+def make_go_template(tokenizer: PreTrainedTokenizerBase, system_message: str | None = None) -> str | None:
+    """None unless the chat template writes the same text between messages wherever they are in a conversation. A
+    conversation that begins without a system message gets `system_message`."""
     if (separators := find_separators(tokenizer)) is None:
         return None
     cases = "{{ else ".join(
-        f'if eq . "{before} {after}" }}}}{{{{ {json.dumps(text, ensure_ascii=False)} }}}}'
+        f'if eq . "{before} {after}" }}}}{{{{ {_quote_for_go(text)} }}}}'
         for (before, after), text in separators.items()
     )
-    return '{{ define "separator" }}{{ ' + cases + "{{ else }}" + _REFUSAL + "{{ end }}{{ end }}" + _MESSAGES
+    start = '{{ $previous := "start" }}'
+    if system_message:
+        start += '{{ if ne (index .Messages 0).Role "system" }}{{ template "separator" "start prompt" }}'
+        start += "{{ " + _quote_for_go(system_message) + ' }}{{ $previous = "prompt" }}{{ end }}'
+    return '{{ define "separator" }}{{ ' + cases + "{{ else }}" + _REFUSAL + "{{ end }}{{ end }}" + start + _MESSAGES
+
+
+def _quote_for_go(text: str) -> str:
+    """A Go string that `_can_quote` accepts."""
+    literal = json.dumps(text, ensure_ascii=False)
+    return "".join(character if character.isprintable() else f"\\U{ord(character):08x}" for character in literal)
 
 
 def find_separators(tokenizer: PreTrainedTokenizerBase) -> dict[tuple[str, str], str] | None:

@@ -97,7 +97,7 @@ def publish(
             logger.info(
                 f"note: the push includes {DECISION_FILE}, with the instructions and choices that the model needs"
             )
-        card = ModelCard(artifacts, artifact, location.repo, format, folder)
+        card = ModelCard(artifacts, artifact, location.repo, format, folder, trust_remote_code)
         _remove_local_paths(folder, card.base.id)
         (folder / "README.md").write_text(card.render(), encoding="utf-8")
         with translate_hub_errors(location):

@@ -14,6 +14,9 @@ from lmray.models.transformers_internals import CHAT_TEMPLATE_FILE, LEGACY_PROCE
 from lmray.models.vision.processor import ImageProcessor, set_image_processor
 from lmray.store.storage.files import read_json
 
+CALL_MARK = "{# lmray: the call of this export #}"
+"""Begins the first line of an export's chat template, which applies the model's call in other tools."""
+
 
 def load_tokenizer(
     folder: Path, *, chat: bool = True, trust_remote_code: bool = False, class_name: str | None = None
@@ -31,6 +34,11 @@ def load_tokenizer(
     if (folder / LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE).is_file() and not (folder / CHAT_TEMPLATE_FILE).is_file():
         legacy = read_json(folder / LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE, hint="download the model again")
         tokenizer.chat_template = legacy["chat_template"]  # the processor's, which alone may know images
+    # lmray applies a call itself, and a job that trains on an export must not inherit that export's call.
+    if isinstance(templates := tokenizer.chat_template, dict):
+        tokenizer.chat_template = {name: remove_call_line(text) for name, text in templates.items()}
+    elif templates:
+        tokenizer.chat_template = remove_call_line(templates)
     metadata = folder / CHAT_METADATA_FILE
     if metadata.is_file() and not read_json(metadata, hint=f"remove {folder}").get("split_special_tokens", True):
         setattr(tokenizer, PARSES_SPECIAL_TOKENS, True)
@@ -38,6 +46,10 @@ def load_tokenizer(
         hint = "set `model.chat_template: chatml_eos`, another that `lmray show templates` lists, or a `.jinja` file"
         raise ArtifactError(f"tokenizer in {folder}", "has no chat template, like most base models", hint=hint)
     return tokenizer
+
+
+def remove_call_line(template: str) -> str:
+    return template.partition("\n")[2] if template.startswith(CALL_MARK) else template
 
 
 def get_tokenizer_class_name(tokenizer: PreTrainedTokenizerBase) -> str | None:

@@ -136,7 +136,7 @@ def test_full_model_is_listed_and_exported(cli, versions, tiny_model, tmp_path):
     result = cli("artifacts", "export", "whole", tmp_path / "out", "--format", "peft")
     assert result.code == 2 and "is a full model" in result.err and "allowed: --format hf" in result.err
     assert cli("artifacts", "export", "whole", tmp_path / "out").code == 0
-    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == sorted(artifact.files)
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == sorted([*artifact.files, "README.md"])
 
 
 def test_full_model_is_exported_as_gguf(cli, versions, tiny_model, tmp_path):

@@ -90,12 +90,10 @@ def test_flag_needs_a_push(cli, tmp_path):
 
 
 @pytest.mark.parametrize("message", ['Read what follows """\nPARAMETER seed 1', "wide\u3000space"])
-def test_modelfile_leaves_out_a_message_that_ollama_would_change(message, tmp_path, caplog):
-    tokenizer = tiny_tokenizer()
-    tokenizer.chat_template = None
-    tokenizer.save_pretrained(tmp_path)
+def test_modelfile_has_a_message_that_it_cannot_quote_in_its_template(message, tmp_path):
+    tiny_tokenizer().save_pretrained(tmp_path)
     ModelCall(system_message=message).save(tmp_path)
-    modelfile = render_modelfile(tmp_path, "model.gguf")
-    assert "SYSTEM" not in modelfile
-    assert "temperature" not in modelfile
-    assert "call.json" in caplog.text
+    _, template, *parameters = render_modelfile(tmp_path, "model.gguf").splitlines()
+    assert parameters == ['PARAMETER stop "<|im_end|>"', "PARAMETER repeat_penalty 1"]
+    assert template.isprintable() and template.count('"""') == 2
+    assert message[:4] in template

@@ -253,7 +253,7 @@ def test_export_decides_again_when_it_is_added(job, tmp_path, capsys):
 
     model = lmray.open_model("short", store=job.storage)
     for options in ({"format": "gguf"}, {"dtype": "bfloat16"}, {"quantize": "fp8"}):
-        with pytest.raises(ArtifactError, match="export it as it is"):
+        with pytest.raises(ArtifactError, match="--generate" if "format" in options else "export it as it is"):
             model.export(tmp_path / "converted", **options)
 
     assert "an embedder that decides" in run("add", str(model.export(tmp_path / "exported")), "--name", "copy")

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.data.question import PosedQuestion, Question, get_fold
 from lmray.data.tokenization.decisions import pose_question
-from lmray.errors import DataError
+from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.completions import read_completions
 from lmray.job import EvaluateJob, ServeJob
@@ -130,12 +130,15 @@ def test_lmray_evaluate_repeats_the_figures_of_the_run(job, tmp_path, engine):
 
 
 @pytest.mark.slow
-def test_the_question_survives_gguf(job, tmp_path):
-    run_here(job, tmp_path / "scratch")
-    trained = PosedQuestion.from_folder(run_folder(job) / "adapter")
+def test_the_question_survives_gguf_in_the_registry_and_is_not_exported_without_it(job, tmp_path):
+    run_here(job.changed({"output.quantize": "f32"}), tmp_path / "scratch")
+    trained = PosedQuestion.from_folder(run_folder(job) / "quantized")
+    assert trained is not None and PosedQuestion.from_folder(find_model("artifact:router").folder) == trained
+
     artifacts = Artifacts(open_store())
-    export(artifacts, artifacts.find("router"), tmp_path / "gguf", "gguf", gguf_type="f32")
-    assert PosedQuestion.from_folder(find_model(str(tmp_path / "gguf" / "router.gguf")).folder) == trained
+    for format in ("hf", "gguf"):
+        with pytest.raises(ArtifactError, match="lmray artifacts export router-unquantized"):
+            export(artifacts, artifacts.find("router"), tmp_path / "out", format)
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from lmray.generate.worker import GenerateWorker
 from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
 from lmray.job import SweepJob, decode_job
 from lmray.models.call import TEXT_ROUTE, ModelCall
-from lmray.models.exporting.export import write_decoding
+from lmray.models.exporting.call_defaults import write_decoding
 from lmray.models.importing.add import import_artifact
 from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.adapter_folder import read_adapter_folder
@@ -35,7 +35,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.runs.layout import list_foreign_files
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, write_jsonl
-from lmray.testing.tiny import tiny_model_folder
+from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 from lmray.train.ending.call import describe_call
 from lmray.train.planning.prepare import prepare_training
 from tests.support.serving import prepare_endpoint
@@ -186,14 +186,16 @@ def test_a_job_chooses_sampling_for_its_score_and_for_all_that_prompts_its_versi
         prepare_generation(batch.changed({"data.adapter": "by"}))
 
 
-@pytest.mark.parametrize(("temperature", "expected"), [(0, {"top_k": 20}), (0.7, {"top_k": 0, "temperature": 0.7})])
+@pytest.mark.parametrize(("temperature", "expected"), [(0, {"top_k": 20}), (0.7, {"top_k": 0})])
 def test_an_export_decodes_as_it_was_scored(tmp_path, temperature, expected):
     GenerationConfig(do_sample=True, temperature=0.9, top_k=20, repetition_penalty=1.1).save_pretrained(tmp_path)
     ModelCall().with_temperature(temperature).save(tmp_path)
+    tiny_tokenizer().save_pretrained(tmp_path)
     write_decoding(tmp_path)
 
-    assert read_sampling_defaults(tmp_path) == {"temperature": pytest.approx(0, abs=1e-5)} | expected
-    GenerationConfig.from_pretrained(tmp_path).save_pretrained(tmp_path)  # which refuses a greedy temperature of 0
+    assert read_sampling_defaults(tmp_path) == {"temperature": temperature} | expected  # what vLLM reads
+    config = GenerationConfig.from_pretrained(tmp_path)
+    assert (config.do_sample, config.eos_token_id) == (temperature > 0, [tiny_tokenizer().eos_token_id])
 
 
 def test_merging_pruning_and_quantizing_keep_the_call(workspace, run):
