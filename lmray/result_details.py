@@ -86,6 +86,8 @@ class ModelDetails(Details):
     is_frozen: bool = False
     """Whether the result is the embedder that training began with, and a head."""
     has_quantized_scores: bool = False
+    production: Json = field(default_factory=dict)
+    """Empty, or the `ProductionComparison` of `lmray.evaluate.production_report`."""
 
     @property
     def is_adapter(self) -> bool:
@@ -107,8 +109,6 @@ class TrainingDetails(ModelDetails):
     early_stop: str = ""
     """When and why the training has stopped before its last step."""
     peak_memory_bytes_by_worker: Sequence[float] = ()
-    production: Json = field(default_factory=dict)
-    """Empty, or the `ProductionComparison` of `lmray.evaluate.production_report`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -153,6 +153,8 @@ class SweepDetails(Details):
     conclusion: str = ""
     objections: Sequence[str] = ()
     """Why the registered winner was refused for production when the sweep ended; see `lmray.evaluate.verdict`."""
+    production: Json = field(default_factory=dict)
+    """As in `ModelDetails`, for the registered winner."""
     answer_shares: Mapping[str, float] = field(default_factory=dict)
     failures: Sequence[Json] = ()
     unknown: Sequence[Json] = ()

@@ -6,9 +6,9 @@ from typing import NotRequired, TypedDict, cast
 
 from lmray.evaluate.headline import label_metric
 from lmray.evaluate.metric_table import format_delta
-from lmray.result_details import Details, TrainingDetails
+from lmray.result_details import Details, ModelDetails, SweepDetails
 from lmray.store.artifacts.evaluations import make_digest
-from lmray.store.artifacts.overview import is_decline
+from lmray.store.artifacts.overview import MainScore, PluginScore, ScoreChange, is_decline
 
 COMPARISON_SETTINGS = make_digest(["comparison with production"])
 """Stands for the settings in the evaluations that a comparison records."""
@@ -27,7 +27,7 @@ class ComparedScore(TypedDict):
 
 
 class ProductionComparison(TypedDict):
-    """The entry `production` of a training's details. It has a `score`, or else a `problem` and `arguments`."""
+    """The entry `production` of a result's details. It has a `score`, or else a `problem` and `arguments`."""
 
     version: str
     """`NAME@VERSION` of the version that was in production when the run ended."""
@@ -38,18 +38,21 @@ class ProductionComparison(TypedDict):
 
 
 def get_production_comparison(details: Details) -> ProductionComparison | None:
-    if not isinstance(details, TrainingDetails) or not details.production:
+    if not isinstance(details, ModelDetails | SweepDetails) or not details.production:
         return None
     return cast(ProductionComparison, details.production)
 
 
-def is_worse_than_production(comparison: ProductionComparison) -> bool:
-    """Whether the result scores worse beyond the interval of the difference."""
+def to_score_change(comparison: ProductionComparison, version: str, plugin: PluginScore) -> ScoreChange | None:
+    """The comparison of the result `version`, as its promotion would find it. None without an interval."""
     score = comparison.get("score")
     if score is None or score["interval"] is None:
-        return False
+        return None
     low, high = score["interval"]
-    return is_decline(score["metric"], (low, high))
+    old = MainScore(score["metric"], score["production"])
+    new = MainScore(score["metric"], score["tuned"])
+    is_worse = is_decline(score["metric"], (low, high), plugin)
+    return ScoreChange(comparison["version"], old, version, new, True, interval=(low, high), is_worse=is_worse)
 
 
 def describe_production(comparison: ProductionComparison) -> str:

@@ -6,9 +6,11 @@ judges its result here too, so this module imports no library.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lmray.errors import ArtifactError
@@ -16,8 +18,8 @@ from lmray.evaluate.baseline_report import MOST_FREQUENT_LABEL, get_baselines
 from lmray.evaluate.headline import choose_headline_metric, label_metric
 from lmray.result_details import ModelDetails
 from lmray.store.artifacts.evaluations import Intervals, Scores
-from lmray.store.artifacts.overview import ScoreChange
-from lmray.store.metrics.names import get_metric
+from lmray.store.artifacts.overview import ScoreChange, get_plugin_score, list_main_metrics
+from lmray.store.metrics.names import UNQUANTIZED_PREFIX, get_metric
 
 if TYPE_CHECKING:
     from lmray.evaluate.confidence import TaskScores
@@ -26,8 +28,8 @@ ACCURACY = "eval.accuracy"
 MACRO_F1 = "eval.macro_f1"
 BASE_MODEL = "base model"
 """A key of `Scores.differences`, as `MOST_FREQUENT_LABEL` is."""
-UNQUANTIZED_SCHEMES = ("merged", "f32", "f16", "bf16")
-"""The values of `output.quantize` that only change the format, and so excuse no loss."""
+PRODUCTION = "production"
+"""The only stage that the verdict guards."""
 ROUNDING = 1e-9
 """Scores that differ by less are equal. The same score may have been summed in another order."""
 
@@ -53,9 +55,13 @@ class Evidence:
     failed_check: str | None = None
     """How its saved files have differed from the model that was trained."""
     change: ScoreChange | None = None
-    """Its main score beside that of the version in production."""
+    """Its main score beside that of the version in production, or of an earlier one; see `is_former`."""
+    is_former: bool = False
+    """Whether `change` is against a version that has left production since."""
+    limits: Collection[tuple[str, str]] = ()
+    """Each metric and rival, BASE_MODEL or PRODUCTION, for which a gate has stated a limit that the version has met."""
     replaces_compressed: bool = False
-    """Whether production is pruned or quantized too, and is no larger."""
+    """Whether the other version of `change` is pruned or quantized too, and is no larger."""
 
 
 def find_objections(evidence: Evidence) -> list[str]:
@@ -66,18 +72,14 @@ def find_objections(evidence: Evidence) -> list[str]:
 
     trained = _select_trained(evidence)
     later = evidence.evaluations
+    main = _choose_main_metric(evidence, [trained, *later])
+    find_loss = partial(_find_loss_against_base, evidence)
     found = [
-        _find_zero_score(Scores(evidence.metrics), later),
+        _find_zero_score(evidence),
         _judge(_find_unbeaten_label, trained, later, lambda scores: MOST_FREQUENT_LABEL in scores.differences),
+        _judge(find_loss, trained, later, lambda scores: main in _get_base_deltas(scores)),
+        _find_loss_against_production(evidence),
     ]
-
-    # A job that prunes or quantizes gives up some of the score for a smaller model.
-    is_compressed = evidence.origin.get("is_compressed", False)
-    if not is_compressed:
-        main = _choose_main_metric([trained, *later])
-        found.append(_judge(_find_loss_against_base, trained, later, lambda scores: main in _get_base_deltas(scores)))
-    if not is_compressed or evidence.replaces_compressed:
-        found.append(_find_loss_against_production(evidence.change))
     return [*objections, *filter(None, found)]
 
 
@@ -98,15 +100,24 @@ def _judge(
     return objections[0] if all(objections) else None
 
 
-def _choose_main_metric(measurements: Sequence[Scores]) -> str | None:
-    return choose_headline_metric({name: value for one in measurements[::-1] for name, value in one.metrics.items()})
+def _choose_main_metric(evidence: Evidence, measurements: Sequence[Scores]) -> str | None:
+    metrics = {name: value for one in measurements[::-1] for name, value in one.metrics.items()}
+    recorded = (name for name in get_plugin_score(evidence.origin) if name in metrics)
+    return next(recorded, choose_headline_metric(metrics))
 
 
-def _find_zero_score(registered: Scores, later: Sequence[Scores]) -> str | None:
+def _get_direction(evidence: Evidence, name: str) -> str:
+    """`min` or `max`. Empty for the score of a plug-in that is not loaded, unless the version has recorded it."""
+    return get_plugin_score(evidence.origin).get(name, get_metric(name).better)
+
+
+def _find_zero_score(evidence: Evidence) -> str | None:
     """A 0 beside other values of the same score says more about its rows than about the version. A score of seen rows
     is no such value."""
-    name = _choose_main_metric([registered, *later])
-    if name is None or get_metric(name).better != "max":
+    registered = Scores(evidence.metrics)
+    later = evidence.evaluations
+    name = _choose_main_metric(evidence, [registered, *later])
+    if name is None or _get_direction(evidence, name) != "max":
         return None
 
     values = [one.metrics[name] for one in later if name in one.metrics]
@@ -124,11 +135,49 @@ def _find_unbeaten_label(scores: Scores) -> str | None:
     return f"it does not beat the {MOST_FREQUENT_LABEL}: {described}"
 
 
-def _find_loss_against_base(scores: Scores) -> str | None:
+def is_compressed(origin: Mapping[str, Any]) -> bool:
+    """Whether the version with this `origin` is pruned or quantized."""
+    return "pruned_share" in origin or "quantization_limit" in origin
+
+
+def _compute_allowed_loss(evidence: Evidence, name: str, rival: str, rival_score: float) -> float:
+    """By how much the job has allowed the score `name` to be worse than that of `rival`, for a smaller model.
+
+    A limit that the job states decides. Without one, pruning may cost the share of the score that it takes of the
+    weights. Quantizing may cost what it is measured to cost, or else the share that its accuracy check allows.
+    """
+    origin = evidence.origin
+    if not is_compressed(origin):
+        return 0.0
+    if (name, rival) in evidence.limits or name in origin.get("constrained", ()):
+        return math.inf
+
+    sign = 1 if _get_direction(evidence, name) == "min" else -1
+    kept_share = 1 - origin.get("pruned_share", 0.0)
+    cost = 0.0
+    unquantized = name.replace("eval.", UNQUANTIZED_PREFIX, 1)
+    digests = origin.get("score_digests", {})  # the loss before quantizing may be the method's own
+    if {name, unquantized} <= evidence.metrics.keys() and digests.get(unquantized) == digests.get(name):
+        cost = max(0.0, sign * (evidence.metrics[name] - evidence.metrics[unquantized]))
+    else:
+        kept_share *= 1 - origin.get("quantization_limit", 0.0)
+
+    if name.endswith("loss"):  # the share is then of a token's probability
+        return cost - math.log(kept_share)
+    return cost + (1 - kept_share) * abs(rival_score)
+
+
+def _describe_allowed_loss(allowed: float) -> str:
+    return f"; its pruning or quantizing allows a loss of only {allowed:.3g}" if allowed > ROUNDING else ""
+
+
+def _find_loss_against_base(evidence: Evidence, scores: Scores) -> str | None:
     for name, one in _get_base_deltas(scores).items():
-        least_loss = -one["high"] if get_metric(name).better == "max" else one["low"]
-        if least_loss > ROUNDING:
-            described = _describe_scores(name, scores, one["delta"])
+        direction = _get_direction(evidence, name)
+        least_loss = -one["high"] if direction == "max" else one["low"]
+        allowed = _compute_allowed_loss(evidence, name, BASE_MODEL, scores.metrics[name] - one["delta"])
+        if direction and least_loss > allowed + ROUNDING:
+            described = _describe_scores(name, scores, one["delta"]) + _describe_allowed_loss(allowed)
             return f"it is worse than its base model, beyond the 95 % interval: {described}"
     return None
 
@@ -142,12 +191,24 @@ def _describe_scores(name: str, scores: Scores, delta: float) -> str:
     return f"{label_metric(name)} {value:.4g} against {value - delta:.4g}"
 
 
-def _find_loss_against_production(change: ScoreChange | None) -> str | None:
+def _find_loss_against_production(evidence: Evidence) -> str | None:
+    change = evidence.change
     if change is None or not change.is_worse:
         return None
-    assert change.old is not None and change.new is not None
-    scores = f"{label_metric(change.new.metric)} {change.new.value:.4g} against {change.old.value:.4g}"
-    return f"it is worse than {change.old_version} in production, beyond the 95 % interval: {scores}"
+    assert change.old is not None and change.new is not None and change.interval is not None
+    name = change.new.metric
+    allowed = 0.0
+    if not evidence.replaces_compressed:
+        allowed = _compute_allowed_loss(evidence, name, PRODUCTION, change.old.value)
+    if min(map(abs, change.interval)) <= allowed:
+        return None
+
+    scores = f"{label_metric(name)} {change.new.value:.4g} against {change.old.value:.4g}"
+    found = f"beyond the 95 % interval: {scores}{_describe_allowed_loss(allowed)}"
+    if not evidence.is_former:
+        return f"it is worse than {change.old_version} in production, {found}"
+    command = f"lmray evaluate {change.new_version.partition('@')[0]}@{PRODUCTION} {change.new_version} --data FILE"
+    return f"it is worse than {change.old_version}, which was in production, {found}; `{command}` compares it anew"
 
 
 def _name_base(metric: str) -> str:
@@ -168,11 +229,15 @@ def describe_comparisons(details: ModelDetails, metrics: Metrics, scores: TaskSc
     else:
         constant = _score_most_frequent_label(scores)
 
-    scheme = (details.quantize or {}).get("quantize")
+    plugin_score = {}
+    main = choose_headline_metric(metrics)
+    if main is not None and main not in list_main_metrics(metrics, {}) and get_metric(main).better:
+        plugin_score[main] = get_metric(main).better
+
     entries = {
         "most_frequent_label": {name: constant[name] for name in (ACCURACY, MACRO_F1) if name in constant},
         "base_margins": _measure_base_margins(details, metrics),
-        "is_compressed": details.is_pruned or scheme not in (None, *UNQUANTIZED_SCHEMES),
+        "plugin_score": plugin_score,
     }
     return {name: value for name, value in entries.items() if value}
 

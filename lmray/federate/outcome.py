@@ -15,6 +15,7 @@ from lmray.config import dump_for_run_key
 from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.evaluate.confidence import ScoreInterval, wilson_interval
+from lmray.evaluate.rivals import compare_with_rivals
 from lmray.evaluate.verdict import describe_comparisons
 from lmray.federate.call import describe_call_without_rows
 from lmray.federate.jobs import get_storage
@@ -104,19 +105,24 @@ def finalize_federation(
         round=best_round,
         rounds=len(rounds),
         intervals=intervals,
-    ).to_json()
+    )
     artifact = None
     if job.job.output is not None and job.job.output.registry:
         # No site has trained the aggregate, and none may send its rows, so there is no probe.
         storage = get_storage(job)
-        candidate = replace(Candidate.from_details(details), base=job.job.output.extend_base(setup.base))
+        candidate = replace(Candidate.from_details(details.to_json()), base=job.job.output.extend_base(setup.base))
         verification = NOT_COMPARED
         if "digest" in setup.base:  # sites of the caller's own may train a model that lmray has never resolved
             verification = verify_model(candidate, storage=storage, trust_remote_code=job.job.model.trust_remote_code)
         artifacts = Artifacts(open_store(storage))
         name = job.job.output.artifact
-        artifact = register_model(artifacts, name, candidate, verification, metrics=metrics, link=False).ref
-    result = Result("succeeded", str(folder), artifact, metrics, seconds, details)
+        version = register_model(artifacts, name, candidate, verification, metrics=metrics, link=False)
+        artifact = version.ref
+
+        args = job.job.evaluate.model_copy(update={"base": False})  # the sites have scored the base model
+        training = job.job.model_copy(update={"storage": storage, "evaluate": args})
+        details = replace(details, production=compare_with_rivals(training, version, setup.run_evaluation) or {})
+    result = Result("succeeded", str(folder), artifact, metrics, seconds, details.to_json())
     write_report(folder, job, rounds, result)
     RunFolder(folder).write_result(result.to_json())
     return result

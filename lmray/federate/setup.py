@@ -14,6 +14,8 @@ from lmray.models.call import ModelCall
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+    from lmray.evaluate.rivals import RunEvaluation
+
 logger = get_logger(__name__)
 
 
@@ -38,3 +40,5 @@ class FederationSetup:
     None: each site sends its update in the clear."""
     call: ModelCall | None = None
     """How the model is called. None: as far as the job tells it."""
+    run_evaluation: RunEvaluation | None = None
+    """Runs an evaluation job with the coordinator's store. None if the validation rows stay at the sites."""

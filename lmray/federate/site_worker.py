@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from lmray.context import Result
 from lmray.data.tokenization.cache import hash_tokenizer
 from lmray.errors import RemoteError
-from lmray.evaluate.prepare import prepare_evaluation
+from lmray.evaluate.prepare import PreparedEvaluation, prepare_evaluation
 from lmray.federate.aggregation import AggregationMode
 from lmray.federate.jobs import without_experts
 from lmray.federate.messages import EvalRequest, SiteMetrics, TrainRequest, TrainResult
@@ -139,9 +140,7 @@ class SiteWorker:
             else:
                 job = job.model_copy(update={"targets": (tuned,)})
             prepared = prepare_evaluation(job)
-            with open_local_context(job, f"{self._place}/held-out", has_report=False, as_worker=True) as context:
-                result = run_program(job, context, prepared=prepared)
-        free_memory()  # or the next round would hold two models
+            result = self.run_evaluation(job, prepared)
         details = EvaluationDetails.from_json(result.details)
         base = details.targets.get("base", {})
         metrics = {name.replace("eval.", "base.", 1): value for name, value in base.items()} | dict(result.metrics)
@@ -149,6 +148,12 @@ class SiteWorker:
         digests = dict(details.score_digests[tuned.label])
         reply.digests = digests | {name.replace("eval.", "base.", 1): digest for name, digest in digests.items()}
         return reply
+
+    def run_evaluation(self, job: EvaluateJob, prepared: PreparedEvaluation | None = None) -> Result:
+        with open_local_context(job, f"{self._place}/held-out", has_report=False, as_worker=True) as context:
+            result = run_program(job, context, prepared=prepared)
+        free_memory()  # or the next round would hold two models
+        return result
 
 
 def get_policy_seed(job: TrainJob, request: TrainRequest) -> int:

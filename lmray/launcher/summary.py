@@ -30,7 +30,7 @@ from lmray.evaluate.metric_table import (
     list_compared_metrics,
     list_seen_warnings,
 )
-from lmray.evaluate.production_report import describe_production, get_production_comparison, is_worse_than_production
+from lmray.evaluate.production_report import describe_production, get_production_comparison, to_score_change
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.evaluate.verdict import Evidence, find_objections
 from lmray.result_details import (
@@ -45,6 +45,7 @@ from lmray.result_details import (
     TrainingDetails,
     parse_details,
 )
+from lmray.store.artifacts.overview import ScoreChange, get_plugin_score
 from lmray.store.metrics.names import ANSWER_SHARES, SEEN_ROWS, get_metric
 from lmray.store.run_folder import RunFolder
 from lmray.store.runs.listing import parse_file
@@ -622,8 +623,8 @@ def _advise_against_promotion(result: Result) -> str | None:
     name = _find_compared_score(result)
     if name is None:
         return None
-    comparison = get_production_comparison(parse_details(result.details))
-    if comparison is not None and is_worse_than_production(comparison) and not _is_compressed(result):
+    change = _get_production_change(result)
+    if change is not None and change.is_worse and not _is_compressed(result):
         return "keep the version in production, which scores better; the report has this model's errors"
 
     is_useless = bool(_list_objections(result))
@@ -636,12 +637,20 @@ def _advise_against_promotion(result: Result) -> str | None:
     return "read the report, then try a higher `method.remaining` or a finer `output.quantize`"
 
 
+def _get_production_change(result: Result) -> ScoreChange | None:
+    comparison = get_production_comparison(parse_details(result.details))
+    if comparison is None or result.artifact is None:
+        return None
+    return to_score_change(comparison, result.artifact, get_plugin_score(ModelDetails.from_json(result.details).origin))
+
+
 def _list_objections(result: Result) -> Sequence[str]:
     """Why production would refuse the result. A sweep's result has too few of its winner's scores to be judged here."""
     details = parse_details(result.details)
     if isinstance(details, SweepDetails) and details.objections:
         return details.objections
-    return find_objections(Evidence(result.metrics, ModelDetails.from_json(result.details).origin))
+    change = None if isinstance(details, SweepDetails) else _get_production_change(result)
+    return find_objections(Evidence(result.metrics, ModelDetails.from_json(result.details).origin, change=change))
 
 
 def _list_warnings(result: Result) -> list[str]:

@@ -11,14 +11,13 @@ import json
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Any
 
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.component_types import TASKS
 from lmray.errors import CapacityError, ConfigError, LmrayError, OutOfMemoryError
-from lmray.evaluate.production_report import COMPARISON_SETTINGS
+from lmray.evaluate.production_report import ComparedScore, get_production_comparison
 from lmray.evaluate.recheck import list_evaluations
 from lmray.evaluate.versions import get_artifact_ref, make_version_job
 from lmray.job import EvaluateJob, FederateJob, Job, PipelineJob, SweepJob, SynthesizeJob, TrainJob
@@ -37,11 +36,13 @@ from lmray.pipeline.rescoring import (
     score_version,
 )
 from lmray.programs import JobRunner
+from lmray.result_details import parse_details
 from lmray.store.artifacts.artifact import Artifact, Artifacts
-from lmray.store.artifacts.evaluations import Evaluations, Scores, is_score
+from lmray.store.artifacts.evaluations import Scores, is_score
 from lmray.store.artifacts.fingerprints import has_fingerprints
-from lmray.store.artifacts.overview import MAX_EVALUATIONS
 from lmray.store.metrics.names import QUANTIZED_PREFIX, SEEN_ROWS, get_metric
+from lmray.store.run_folder import RunFolder
+from lmray.store.runs.storage import pull_run_folder
 from lmray.store.storage.store import open_store
 from lmray.train.validation.method_scores import read_registered_scores
 
@@ -267,6 +268,13 @@ def _complete_on_one_base(
     job: Job, made: Artifact, production: Artifact, stored: _Comparison, wanted: set[str], run: JobRunner | None
 ) -> _Comparison:
     """`_complete` for a step that has trained the version `made`."""
+    if wanted and (compared := _find_ending_score(job, production)):
+        name = compared["metric"]
+        if name in wanted - stored.by_group and name in stored.candidate.digests:
+            candidate = Scores({**stored.candidate.metrics, name: compared["tuned"]}, stored.candidate.digests)
+            bounds = {**stored.production, name: compared["production"]}
+            stored = replace(stored, candidate=candidate, production=bounds)
+            wanted = wanted - {name}
     if not wanted:
         return stored
 
@@ -344,8 +352,6 @@ def _score_again(
     of_production = quantize_as_trained(evaluation, production) if as_trained else evaluation
     candidate = stored.candidate
     found = dict(stored.production)
-    if isinstance(job, TrainJob):
-        found |= _find_compared(job, production, candidate.digests, only=wanted - stored.by_group)
     found |= _find_evaluated(of_production, production, candidate.digests, only=wanted - stored.by_group)
     if wanted <= found.keys():
         return _Comparison(candidate, found)
@@ -446,17 +452,17 @@ def _find_evaluated(
     return {name: value for name, value in _find_stored(job, production, digests).items() if name in only}
 
 
-def _find_compared(
-    job: TrainJob, production: Artifact, digests: Mapping[str, str], *, only: set[str]
-) -> dict[str, float]:
-    """The comparable scores that the ending of a training has measured. They are of the unquantized base model."""
-    if get_trained_quantization(production) is not None:
-        return {}
-    found: dict[str, float] = {}
-    for evaluation in islice(Evaluations(open_store(job.storage)).of_version(production.ref), MAX_EVALUATIONS):
-        if evaluation.asked == COMPARISON_SETTINGS:
-            found = evaluation.scores.select_comparable(digests) | found
-    return {name: value for name, value in found.items() if name in only}
+def _find_ending_score(job: Job, production: Artifact) -> ComparedScore | None:
+    """The score by which the ending of the step's `job` has compared its result with `production`. It is of unquantized
+    weights, and of the rows that neither version has seen."""
+    folder = RunFolder(pull_run_folder(job))
+    if not folder.is_finished:
+        return None
+    result = folder.read_result(hint="remove it; the same command writes it again")
+    comparison = get_production_comparison(parse_details(result.get("details", {})))
+    if comparison is None or comparison["version"] != production.ref:
+        return None
+    return comparison.get("score")
 
 
 def _is_of_chosen_task(metric: str) -> bool:

@@ -35,8 +35,8 @@ from lmray.pipeline.rescoring import ScoringStoppedError, read_scores
 from lmray.pipeline.resolve import export_folder, extract_outputs
 from lmray.programs import JobRunner
 from lmray.result_details import EvaluationDetails
-from lmray.serve.promotion import promote_version, propose_promotion, suggest_force
-from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.serve.promotion import promote_version, suggest_force
+from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.verdicts import Verdict, list_refusals, record_verdict
 from lmray.store.audit.log import record as record_in_audit_log
 from lmray.store.runs.archive import archive_runs, is_run_conflict
@@ -97,7 +97,7 @@ def find_cached_record(step: ReadyStep) -> StepRecord | None:
     passed = tuple(verdict for verdict in earlier.verdicts if verdict.passed and verdict.gate in texts)
     kept = replace(earlier, verdicts=passed)
     if {verdict.gate for verdict in passed} == texts and (step.is_promoted or _are_current(step, step.name, kept)):
-        if gates and earlier.failed_gate:  # the gate that refused the version was removed, and the other gates passed
+        if earlier.failed_gate:  # the gate that refused the version was removed
             _record_gates(step, kept)
         return kept
     return None if any(gate.production for gate in gates) else _with_verdicts(step, earlier)
@@ -168,24 +168,15 @@ def _promote(step: ReadyStep, config: Promotion) -> str:
                 raise ArtifactError(f"artifact `{version.name}`", found, hint=hint)
 
     hint = suggest_force(version.ref, step.pipeline.storage)
-    force = config.force or _is_waived(step, artifacts, version)
     check_production = check if config.stage == PRODUCTION_STAGE else None
-    promoted = promote_version(artifacts, version.ref, config.stage, force=force, hint=hint, check=check_production)
+    promoted = promote_version(
+        artifacts, version.ref, config.stage, force=config.force, hint=hint, check=check_production
+    )
     if promoted.scores is not None:
         logger.info("%s: %s", step.name, promoted.scores)
     for warning in promoted.warnings:
         logger.warning("%s: %s", step.name, warning)
     return version.ref
-
-
-def _is_waived(step: ReadyStep, artifacts: Artifacts, version: Artifact) -> bool:
-    """Whether all that speaks against `version` are gates of this pipeline, which the user has removed since."""
-    steps = step.pipeline.steps
-    removed = set[str]()
-    for refusal in list_refusals(artifacts.store, version):
-        if refusal.pipeline == step.pipeline.name and refusal.step in steps and not steps[refusal.step].gate:
-            removed.add(refusal.describe_refusal())
-    return bool(removed) and removed.issuperset(propose_promotion(artifacts, version.ref, PRODUCTION_STAGE).objections)
 
 
 def _pin_candidate(job: Job, version: str | None) -> Job:
@@ -281,8 +272,34 @@ def _record_gates(step: ReadyStep, checked: StepRecord) -> None:
     verdicts = [one.describe_without_groups() for one in checked.verdicts]
     store = open_store(step.pipeline.storage)
     if ref := checked.gives.get("artifact") or checked.version:
-        record_verdict(store, ref, Verdict(step.pipeline.name, step.name, not checked.failed_gate, tuple(verdicts)))
-    record_in_audit_log(store, action, target, pipeline=step.pipeline.name, step=step.name, gates=verdicts)
+        standing = _list_removed_refusals(step, checked, ref)
+        passed = not checked.failed_gate and not standing
+        record_verdict(store, ref, Verdict(step.pipeline.name, step.name, passed, (*standing, *verdicts)))
+    if verdicts:
+        record_in_audit_log(store, action, target, pipeline=step.pipeline.name, step=step.name, gates=verdicts)
+
+
+def _list_removed_refusals(step: ReadyStep, checked: StepRecord, ref: str) -> list[str]:
+    """The outcomes of the gates of `step` that have refused the scores of the version `ref`, and are gone. They stand,
+    since only the flag overrules a refusal. A gate whose number has changed has judged the version anew."""
+
+    def get_subject(text: str) -> tuple[object, ...]:
+        gate = Gate.parse(text)
+        return gate.metric, gate.base, gate.production, gate.in_every_group
+
+    artifacts = Artifacts(open_store(step.pipeline.storage))
+    try:
+        version = artifacts.find(ref)
+    except ArtifactError:  # it has been removed since its step ran
+        return []
+
+    judged = {get_subject(verdict.gate) for verdict in checked.verdicts if verdict.passed or not verdict.problem}
+    standing = []
+    for refusal in list_refusals(artifacts.store, version):
+        if (refusal.pipeline, refusal.step) == (step.pipeline.name, step.name):
+            failed = refusal.list_compared(passed=False)
+            standing += [outcome for text, outcome in failed.items() if get_subject(text) not in judged]
+    return standing
 
 
 def _run_job(job: Job, run: JobRunner) -> Result:

@@ -6,26 +6,34 @@ It pins the version, asks the verdict if the stage is production, and reports th
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from itertools import islice
+from typing import Any
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.evaluate.verdict import Evidence, PromotionRefusedError, find_objections
+from lmray.evaluate.verdict import BASE_MODEL, Evidence, PromotionRefusedError, find_objections, is_compressed
+from lmray.evaluate.verdict import PRODUCTION as PRODUCTION
+from lmray.job.gate import Gate
 from lmray.serve import promotion_warnings
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
 from lmray.store.artifacts.evaluations import Evaluations, Scores
 from lmray.store.artifacts.failed_checks import find_failed_check
-from lmray.store.artifacts.overview import MAX_EVALUATIONS, ScoreChange, check_name, compare_main_scores
+from lmray.store.artifacts.overview import (
+    MAX_EVALUATIONS,
+    ScoreChange,
+    check_name,
+    compare_main_scores,
+    get_plugin_score,
+    overturns,
+)
 from lmray.store.artifacts.stages import check_stage, has_held
-from lmray.store.artifacts.verdicts import list_refusals
+from lmray.store.artifacts.verdicts import Verdict, read_verdicts
 from lmray.store.audit.log import record
 from lmray.store.audit.owners import is_colleague
 from lmray.store.storage.target import format_local_option
 
-PRODUCTION = "production"
-"""The only stage that the verdict guards."""
 FORCE_HINT = "to promote it all the same, add `--force`, which the audit log records"
 MIN_SIZE_GAIN = 0.05
 """A version that saves a smaller share of production's bytes counts as equally large."""
@@ -103,19 +111,67 @@ def propose_promotion(registry: Artifacts, ref: ArtifactRef | str, stage: str) -
         logger.warning("cannot compare the scores of %s and %s@%s: %s", version.ref, version.name, stage, error)
 
     # Going back is the way out of a bad promotion, so nothing may stand in its way.
-    if has_held(registry.stage_history(version.name), PRODUCTION, version.id):
+    history = registry.stage_history(version.name)
+    if has_held(history, PRODUCTION, version.id):
         return ProposedPromotion(version, stage, held, scores, ())
 
+    verdicts = read_verdicts(store, version)
     evidence = Evidence(
         version.metrics,
         version.origin,
         evaluations=_read_evaluations(registry, version),
-        gate_refusals=[verdict.describe_refusal() for verdict in list_refusals(store, version)],
+        gate_refusals=[verdict.describe_refusal() for verdict in verdicts if not verdict.passed],
+        limits=_list_limits(verdicts),
         failed_check=find_failed_check(store, version),
         change=scores if stage == PRODUCTION else None,
         replaces_compressed=previous is not None and _is_as_compressed(previous, version),
     )
-    return ProposedPromotion(version, stage, held, scores, find_objections(evidence))
+    objections = find_objections(evidence)
+    if stage == PRODUCTION and not objections:
+        objections = _find_earlier_loss(registry, version, history, evidence)
+    return ProposedPromotion(version, stage, held, scores, objections)
+
+
+def _list_limits(verdicts: Sequence[Verdict]) -> set[tuple[str, str]]:
+    """`Evidence.limits`. A gate on a number limits the loss against both rivals, unless that number is 0."""
+    limits = set()
+    for verdict in verdicts:
+        for gate in map(Gate.parse, verdict.list_compared(passed=True)):
+            is_threshold = gate.base is None and gate.production is None and gate.number != 0
+            if gate.base or is_threshold:
+                limits.add((gate.metric, BASE_MODEL))
+            if gate.production or is_threshold:
+                limits.add((gate.metric, PRODUCTION))
+    return limits
+
+
+def _find_earlier_loss(
+    registry: Artifacts, version: Artifact, history: Sequence[Mapping[str, Any]], evidence: Evidence
+) -> list[str]:
+    """The objection that `version` had from a version which has left production since `version` was registered.
+    That production has moved on says nothing for `version`, so only a comparison with a later one lifts it."""
+    later = [evidence.change]
+    for entry in reversed(history):
+        if entry["stage"] != PRODUCTION or entry["previous"] is None or entry["time"] < version.created:
+            continue
+        try:
+            former = registry.find(ArtifactRef(version.name, entry["previous"]))
+        except ArtifactError:  # it was removed, and `version` has its own record of their comparison
+            former = replace(version, id=entry["previous"], metrics={}, origin={})
+        try:
+            change = compare_main_scores(registry.store, former, version)
+        except (ArtifactError, OSError) as error:
+            logger.warning("cannot compare the scores of %s and %s: %s", version.ref, former.ref, error)
+            continue
+
+        if change is not None and change.is_worse:
+            plugin = get_plugin_score(version.origin)
+            if not any(overturns(one, change, plugin) for one in later if one and one.is_comparable):
+                is_as_small = _is_as_compressed(former, version)
+                earlier = replace(evidence, change=change, is_former=True, replaces_compressed=is_as_small)
+                return find_objections(earlier)
+        later.append(change)
+    return []
 
 
 def _read_evaluations(registry: Artifacts, version: Artifact) -> list[Scores]:
@@ -132,7 +188,7 @@ def _read_evaluations(registry: Artifacts, version: Artifact) -> list[Scores]:
 
 def _is_as_compressed(previous: Artifact, version: Artifact) -> bool:
     is_as_small = version.num_bytes > (1 - MIN_SIZE_GAIN) * previous.num_bytes
-    return previous.origin.get("is_compressed", False) and is_as_small
+    return is_compressed(previous.origin) and is_as_small
 
 
 def promote_version(

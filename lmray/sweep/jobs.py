@@ -185,6 +185,10 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
     )
 
 
+def is_timing_job(job: EvaluateJob) -> bool:
+    return job.targets[-1].label == "trial"
+
+
 def localize_timing_job(job: EvaluateJob) -> EvaluateJob:
     """Fetches the weights that a job from `make_timing_job` measures, and returns the job with their path on this node.
     The original path is in the driver's mirror of the bucket, which holds no weights."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
@@ -13,6 +14,7 @@ from typing import Any
 from lmray.common.folders import make_folder
 from lmray.errors import DataError
 from lmray.evaluate.scores import SCORES_FILE
+from lmray.evaluate.verdict import is_compressed
 from lmray.job import SweepJob
 from lmray.models.registration import NOT_COMPARED, Verification, register_model
 from lmray.result_details import SweepDetails
@@ -205,6 +207,11 @@ def register_trial(
     assert output is not None
     candidate = make_candidate(registry.store, trial)
     candidate = replace(candidate, base=output.extend_base(candidate.base))
+
+    # A constraint states how much of a score a pruned or quantized trial may lose.
+    met = [bound.metric for bound in job.bounds if bound.passes(trial.metrics.get(bound.metric, math.nan))]
+    if met and is_compressed(candidate.origin):
+        candidate = replace(candidate, origin={**candidate.origin, "constrained": met})
     return register_model(registry, output.artifact, candidate, verification, metrics=select_model_metrics(trial))
 
 

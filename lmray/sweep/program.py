@@ -27,6 +27,8 @@ from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.errors import ArtifactError, LmrayError
+from lmray.evaluate.production_report import ProductionComparison
+from lmray.evaluate.rivals import compare_with_rivals
 from lmray.job import EvaluateJob, SweepJob
 from lmray.job.inputs import pin_current_versions
 from lmray.job.stored import write_stored_job
@@ -59,6 +61,7 @@ from lmray.sweep.rungs import explain_no_rungs
 from lmray.sweep.sample_search import SampleThenFull, list_carried_trials
 from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.summary import summarize_sweep
+from lmray.sweep.trial_jobs import keep_trial_values, resolve_trial_job
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.tune_then_prune import TuneThenPrune
 from lmray.sweep.uncertainty import compare_trials, estimate_own_interval
@@ -200,7 +203,7 @@ def run_sweep(
             stop_reason = "interrupt"
         else:
             remover.remove_unneeded(trials, is_over=True)
-    return _finalize(job, folder, trials, stop_reason, started, verify, progress=progress)
+    return _finalize(job, engine, folder, trials, stop_reason, started, verify, progress=progress)
 
 
 def _needs_retraining(job: SweepJob, folder: Path, trial: Trial) -> bool:
@@ -248,6 +251,7 @@ def _measure_speed(
 
 def _finalize(
     job: SweepJob,
+    engine: SweepEngine,
     folder: Path,
     trials: Sequence[Trial],
     stop_reason: StopReason | None,
@@ -307,13 +311,22 @@ def _finalize(
             found = "`time_budget_s` was spent before a rate from the sample had started on all rows"
             warning = f"{found}; with a larger budget, the sweep continues."
             details = replace(details, warnings=[*details.warnings, warning])
-    if artifact is not None:
+    if artifact is not None and weights is not None:
+        details = replace(details, production=_compare_winner(job, engine, weights, artifact) or {})
         proposed = propose_promotion(Artifacts(open_store(job.storage)), artifact, PRODUCTION)
         details = replace(details, objections=proposed.objections)
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details.to_json())
     if is_complete:  # this file marks the sweep as finished, so it comes last
         RunFolder(folder).write_result(result.to_json())
     return result
+
+
+def _compare_winner(job: SweepJob, engine: SweepEngine, run: Trial, artifact: str) -> ProductionComparison | None:
+    """Compares the registered winner with production, and with its base model, which no trial scores."""
+    training = keep_trial_values(job, resolve_trial_job(job, run.values), run.id)
+    version = Artifacts(open_store(job.storage)).find(artifact)
+    place = f"{TrialStore(job).get_place(run.id)}/measured"
+    return compare_with_rivals(training, version, lambda evaluation: engine.evaluate(evaluation, place))
 
 
 def _make_no_weights_error(job: SweepJob, folder: Path, best: Trial) -> LmrayError:

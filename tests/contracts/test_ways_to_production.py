@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -19,9 +19,11 @@ from lmray.inference.protocol.failures import HttpError
 from lmray.job import PipelineJob, ServeJob
 from lmray.models.importing.add import ImportResult
 from lmray.pipeline.program import StepExecutor, pipeline
+from lmray.pipeline.record import GateResult
 from lmray.serve.first_promotion import initialize_stages
 from lmray.serve.promotion import promote_version
-from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.artifact import Artifact, Artifacts, record_key
+from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores
 from lmray.store.artifacts.failed_checks import record_failed_check
 from lmray.store.artifacts.verdicts import Verdict, record_verdict
 from lmray.store.audit.log import AuditLog
@@ -89,6 +91,20 @@ def add_former(registry: Registry) -> Artifact:
     return version
 
 
+def add_outlasting(registry: Registry) -> Artifact:
+    """A version that is worse than production, which then moves to a version without scores."""
+    version = registry.replace(0.9, 0.5)
+    registry.artifacts.promote(registry.add().ref, "production")
+    return version
+
+
+def add_limited(registry: Registry) -> Artifact:
+    version = registry.replace(0.9, 0.3, pruned_share=0.1, **BELOW_BASE)
+    outcome = GateResult("eval.accuracy >= 0.25", True, 0.3, 0.25).describe()
+    record_verdict(registry.artifacts.store, version.ref, Verdict("nightly", "train", True, (outcome,)))
+    return version
+
+
 BELOW_BASE = {"metrics": {"base.accuracy": 0.9}, "base_margins": {"eval.accuracy": 0.1}}
 BAD: dict[str, Callable[[Registry], Artifact]] = {
     "the gate of step": add_gated,
@@ -96,13 +112,16 @@ BAD: dict[str, Callable[[Registry], Artifact]] = {
     "accuracy is 0": lambda registry: registry.add(0.0),
     "worse than its base model": lambda registry: registry.add(0.5, **BELOW_BASE),
     "in production, beyond": lambda registry: registry.replace(0.9, 0.5),
+    "which was in production": add_outlasting,
+    "allows a loss of only": lambda registry: registry.replace(0.9, 0.5, quantization_limit=0.01),
     "most frequent label": lambda registry: registry.add(0.5, most_frequent_label={"eval.accuracy": 0.5}),
 }
 """By the words of its refusal."""
 GOOD: dict[str, Callable[[Registry], Artifact]] = {
     "no scores": lambda registry: registry.add(),
     "worse by chance": lambda registry: registry.replace(0.9, 0.87),
-    "pruned": lambda registry: registry.replace(0.9, 0.5, is_compressed=True, **BELOW_BASE),
+    "pruned": lambda registry: registry.replace(0.9, 0.5, pruned_share=0.4, **BELOW_BASE),
+    "pruned within its gate": add_limited,
     "going back": add_former,
 }
 
@@ -239,6 +258,25 @@ def test_an_endpoint_fills_another_stage_unasked_and_serves_what_was_forced(regi
 
     promote_version(registry.artifacts, version.ref, "production", force=True)
     way(version, False, None)
+
+
+@pytest.mark.parametrize("way", [by_command])
+def test_a_loss_outlasts_its_rival_until_a_later_production_is_matched(registry, way):
+    best = registry.artifacts.promote(registry.add(0.9).ref, "production")
+    version = registry.add(0.5)
+    equal = registry.add(0.5)
+    scores = Scores.from_version(version)
+    lost = {best.ref: {"eval.accuracy": {"delta": -0.4, "low": -0.5, "high": -0.3}}}
+    Evaluations(registry.artifacts.store).add(
+        Evaluation.from_scores(version.ref, "", replace(scores, differences=lost), "", is_unquantized=True)
+    )
+    registry.artifacts.promote(registry.add().ref, "production")
+    registry.artifacts.store.remove(record_key(NAME, best.id))
+    with pytest.raises(ArtifactError, match=best.ref):
+        promote_version(registry.artifacts, version.ref, "production")
+
+    registry.artifacts.promote(equal.ref, "production")
+    promote_version(registry.artifacts, version.ref, "production")
 
 
 @pytest.mark.parametrize("way", [by_command])

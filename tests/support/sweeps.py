@@ -17,6 +17,7 @@ class SerialEngine:
         self.sweep = sweep
         self.after = after
         self.rungs = []
+        self.evaluated = []
 
     def run(self):
         folder = run_folder(self.sweep)
@@ -33,6 +34,11 @@ class SerialEngine:
                 self.rungs.append(report)
                 report = advance_trial(search.job, trial.id, report["step"], self._train)
             search.record_report(trial.id, report)
+
+    def evaluate(self, job, place):
+        self.evaluated.append([target.label for target in job.targets])
+        with open_local_context(job, place, has_report=False) as context:
+            return run_program(job, context)
 
     def _train(self, job, place, until):
         with open_local_context(job, place, has_report=False) as context:

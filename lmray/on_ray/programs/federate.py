@@ -16,12 +16,19 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from lmray.context import Result
 from lmray.errors import CapacityError, RemoteError
 from lmray.federate.aggregation import make_aggregation_mode
-from lmray.federate.jobs import check_federation, evaluate_at_sites, get_site_place, make_eval_job, make_site_job
+from lmray.federate.jobs import (
+    check_federation,
+    evaluate_at_sites,
+    get_site_place,
+    has_per_site_eval,
+    make_eval_job,
+    make_site_job,
+)
 from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.federate.partition import partition_dataset
 from lmray.federate.prepare import prepare_federation
 from lmray.federate.program import read_finished_result, run_federation
-from lmray.job import FederateJob, Site
+from lmray.job import EvaluateJob, FederateJob, Site
 from lmray.job.inputs import pin_current_versions
 from lmray.launcher.failures import describe_failure, find_lmray_error, log_failure, split_traceback
 from lmray.models.precision import with_estimated_flops
@@ -75,6 +82,8 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
             if job.partitions_data:
                 partition_dataset(resolved)
             sites = SiteActors(pin_current_versions(resolved))
+            if not has_per_site_eval(job):
+                setup.run_evaluation = sites.run_evaluation
             try:
                 with mark_store(storage) as marker:
                     sites.check_store(marker)
@@ -147,6 +156,12 @@ class SiteActors:
             return self._call(site, "evaluate", make_eval_job(self._job, site), request, self._job.job.evaluate.tasks)
 
         return evaluate_at_sites(self._job, busy, evaluate_at)
+
+    def run_evaluation(self, job: EvaluateJob) -> Result:
+        """Runs `job` with the resources of the largest site."""
+        site = max(self._job.sites, key=lambda site: (site.gpus, site.cpus))
+        resources = make_eval_job(self._job, site).resources
+        return self._call(site, "run_evaluation", job.model_copy(update={"resources": resources}))
 
     def stop(self) -> None:
         for storage in self._list_run_storages():

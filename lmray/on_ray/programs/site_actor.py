@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import ray
 
+from lmray.context import Result
 from lmray.federate.aggregation import AggregationMode
 from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.federate.site_worker import SiteWorker
@@ -49,3 +50,6 @@ class SiteActor:
 
     def evaluate(self, job: EvaluateJob, request: EvalRequest, tasks: Sequence[Task]) -> Mapping[str, float]:
         return call_in_workdir(self._folder, self._worker.evaluate, job, request, tasks)
+
+    def run_evaluation(self, job: EvaluateJob) -> Result:
+        return call_in_workdir(self._folder, self._worker.run_evaluation, job)

@@ -50,7 +50,7 @@ from lmray.store.storage.store import open_store
 from lmray.sweep.concurrency import CPU_TRIALS_PER_NODE, estimate_concurrency
 from lmray.sweep.curve.jobs import check_curve
 from lmray.sweep.estimate import find_largest_trial
-from lmray.sweep.jobs import check_sweep, get_train_job, localize_timing_job
+from lmray.sweep.jobs import check_sweep, get_train_job, is_timing_job, localize_timing_job
 from lmray.sweep.pareto import pick_best
 from lmray.sweep.program import read_finished_result, run_sweep
 from lmray.sweep.record import Trial, read_trials
@@ -237,7 +237,8 @@ class TuneEngine:
                 self.grid = tuner.fit(search, trainable, borrower)
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
-        self.grid = None  # the evaluation adds metrics to a trial, which Tune's result lacks
+        if is_timing_job(job):
+            self.grid = None  # it adds metrics to a trial, which Tune's result lacks
         resources = job.resources
         options = to_options(self._to_request(resources))
         task: Any = ray.remote(**options, max_retries=resources.max_failures)(call_in_workdir)
@@ -288,7 +289,7 @@ def _evaluate_here(job: EvaluateJob, place: str, cpus: int, marker: StoreMarker)
     marker.check(open_run_storage(job, place))
     marker.adopt_actor()
     with post_task_gpus(), open_local_context(job, place, cpus=cpus, has_report=False, as_worker=True) as context:
-        return run_program(localize_timing_job(job), context)
+        return run_program(localize_timing_job(job) if is_timing_job(job) else job, context)
 
 
 def _replay(job: SweepJob) -> tune.ResultGrid:

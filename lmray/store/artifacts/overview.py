@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import islice
+from typing import Any
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
@@ -40,6 +41,9 @@ MAIN_METRICS = (
 MAX_EVALUATIONS = 20
 """How many of the latest evaluations are read: of an artifact by a list, and of each version by a promotion. An
 endpoint may add an evaluation every hour."""
+PluginScore = Mapping[str, str]
+"""Empty, or a plug-in's metric that is a version's main score, with `min` or `max` for the better direction. The
+version records it, since whoever promotes may not have the plug-in."""
 logger = get_logger(__name__)
 
 
@@ -101,14 +105,18 @@ class ScoreChange:
         return f"{change}; not comparable: they are of different rows, or were scored differently"
 
 
-def list_main_metrics(metrics: Mapping[str, float]) -> list[str]:
-    """Those of MAIN_METRICS that are finite in `metrics`, best first."""
-    return [score.metric for score in _list_main_scores([Scores(metrics)])]
+def get_plugin_score(origin: Mapping[str, Any]) -> PluginScore:
+    return origin.get("plugin_score", {})
+
+
+def list_main_metrics(metrics: Mapping[str, float], plugin: PluginScore) -> list[str]:
+    """Those of `plugin` and MAIN_METRICS that are finite in `metrics`, best first."""
+    return [score.metric for score in _list_main_scores([Scores(metrics)], plugin)]
 
 
 def choose_main_score(scores: Scores) -> MainScore | None:
     """Returns the first of MAIN_METRICS that is finite in `scores`, or None if there is no such metric."""
-    return next(iter(_list_main_scores([scores])), None)
+    return next(iter(_list_main_scores([scores], {})), None)
 
 
 def list_validation_scores(metrics: Iterable[str]) -> list[str]:
@@ -127,33 +135,36 @@ class _Measurement:
 
     time: float
     scores: Scores
+    quantization: str | None
+    """None for a score without `model.quantization`. Else it stands for that setting, which no digest tells."""
 
 
 def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> ScoreChange | None:
     """Chooses the scores to show when `new` replaces `old`: the newest comparison on the same rows, or else each
     version's main score. Returns None if neither version has a score. Raises ArtifactError for a corrupt evaluation."""
     of_new = _read_measurements(store, new)
+    plugin = get_plugin_score(new.origin)
     if old is None or old.id == new.id:
-        return _show_side_by_side(None, [], new.ref, of_new)
+        return _show_side_by_side(None, [], new.ref, of_new, plugin)
 
     of_old = _read_measurements(store, old)
     of_old += _recall_measurements(old.ref, of_old, of_new)
-    comparisons = _list_comparisons(old.ref, of_old, new.ref, of_new)
+    comparisons = _list_comparisons(old.ref, of_old, new.ref, of_new, plugin)
     if not comparisons:
-        return _show_side_by_side(old.ref, of_old, new.ref, of_new)
+        return _show_side_by_side(old.ref, of_old, new.ref, of_new, plugin)
 
     for index, change in enumerate(comparisons):
-        if change.is_worse and not any(_overturns(later, change) for later in comparisons[:index]):
+        if change.is_worse and not any(overturns(later, change, plugin) for later in comparisons[:index]):
             return change
     return comparisons[0]
 
 
-def _overturns(later: ScoreChange, worse: ScoreChange) -> bool:
+def overturns(later: ScoreChange, worse: ScoreChange, plugin: PluginScore) -> bool:
     """Whether a `later` comparison replaces one in which the new version was `worse`. A lesser metric says nothing
     about that score, and neither do rows that are too few to rule out the earlier difference."""
     assert later.new is not None and worse.new is not None and worse.old is not None and worse.interval is not None
     if later.new.metric != worse.new.metric:
-        return list_validation_scores([worse.new.metric, later.new.metric])[0] == later.new.metric
+        return list_main_metrics({worse.new.metric: 0, later.new.metric: 0}, plugin)[0] == later.new.metric
     if later.interval is None:
         return False
 
@@ -168,55 +179,60 @@ def _read_measurements(store: Store, version: Artifact) -> list[_Measurement]:
     evaluations = list(islice(Evaluations(store).of_version(version.ref), MAX_EVALUATIONS))
     if len(evaluations) == MAX_EVALUATIONS:
         evaluations += islice(Evaluations(store).of_version(version.ref, oldest_first=True), 1)
-    evaluated = [_Measurement(evaluation.time, evaluation.scores) for evaluation in evaluations]
-    return [_Measurement(0.0, Scores.from_version(version)), *evaluated]
+    measurements = [_Measurement(0.0, Scores.from_version(version), version.scored_quantization)]
+    for one in evaluations:
+        measurements.append(_Measurement(one.time, one.scores, None if one.is_unquantized else one.asked))
+    return measurements
 
 
 def _recall_measurements(
     old_ref: str, of_old: Sequence[_Measurement], of_new: Sequence[_Measurement]
 ) -> list[_Measurement]:
     """The old version's scores that only the new version's differences still tell, after many later evaluations."""
-    known = {item for one in of_old for item in one.scores.digests.items()}
+    known = {(*item, one.quantization) for one in of_old for item in one.scores.digests.items()}
     recalled = []
     for one in of_new:
         metrics = {}
         for name, difference in one.scores.differences.get(old_ref, {}).items():
-            is_known = (name, one.scores.digests.get(name)) in known
+            is_known = (name, one.scores.digests.get(name), one.quantization) in known
             if "delta" in difference and name in one.scores.metrics and not is_known:
                 metrics[name] = one.scores.metrics[name] - difference["delta"]
-        recalled.append(_Measurement(one.time, Scores(metrics, one.scores.digests)))
+        recalled.append(_Measurement(one.time, Scores(metrics, one.scores.digests), one.quantization))
     return recalled
 
 
 def _list_comparisons(
-    old_ref: str, of_old: Sequence[_Measurement], new_ref: str, of_new: Sequence[_Measurement]
+    old_ref: str, of_old: Sequence[_Measurement], new_ref: str, of_new: Sequence[_Measurement], plugin: PluginScore
 ) -> list[ScoreChange]:
     """A comparison for each two measurements that share a score of the same unseen rows, newest first."""
     of_old = [one for one in of_old if not one.scores.has_seen_rows]
     of_new = [one for one in of_new if not one.scores.has_seen_rows]
-    has_task_score = any(not _is_loss(score.metric) for score in _list_main_scores([one.scores for one in of_new]))
+    main_scores = _list_main_scores([one.scores for one in of_new], plugin)
+    has_task_score = any(score.metric in plugin or not _is_loss(score.metric) for score in main_scores)
 
-    pairs = [(before, after) for before in of_old for after in of_new]
+    pairs = [(before, after) for before in of_old for after in of_new if before.quantization == after.quantization]
     pairs.sort(key=lambda pair: sorted((one.time for one in pair), reverse=True), reverse=True)
     comparisons = []
     for before, after in pairs:
-        shared = _find_shared_score(before.scores, after.scores)
+        shared = _find_shared_score(before.scores, after.scores, plugin)
         if shared is None:
             continue
 
         old, new = shared
-        interval = _find_paired_interval(old_ref, old, new, of_new)
+        alike = [one for one in of_new if one.quantization == after.quantization]
+        interval = _find_paired_interval(old_ref, old, new, alike)
         interval = interval or combine_intervals(new.metric, before.scores, after.scores)
-        is_main = not (has_task_score and _is_loss(new.metric))  # DPO, for one, raises the loss of a better model
-        is_worse = is_main and interval is not None and is_decline(new.metric, interval)
+        # DPO, for one, raises the loss of a better model.
+        is_main = new.metric in plugin or not (has_task_score and _is_loss(new.metric))
+        is_worse = is_main and interval is not None and is_decline(new.metric, interval, plugin)
         comparisons.append(ScoreChange(old_ref, old, new_ref, new, True, interval=interval, is_worse=is_worse))
     return comparisons
 
 
-def _find_shared_score(before: Scores, after: Scores) -> tuple[MainScore, MainScore] | None:
+def _find_shared_score(before: Scores, after: Scores, plugin: PluginScore) -> tuple[MainScore, MainScore] | None:
     """The best of MAIN_METRICS that both have of the same rows."""
-    old_scores = {(score.metric, score.digest): score for score in _list_main_scores([before])}
-    for new in _list_main_scores([after]):
+    old_scores = {(score.metric, score.digest): score for score in _list_main_scores([before], plugin)}
+    for new in _list_main_scores([after], plugin):
         if new.digest is not None and (new.metric, new.digest) in old_scores:
             return old_scores[new.metric, new.digest], new
     return None
@@ -256,10 +272,11 @@ def combine_intervals(metric: str, before: Scores, after: Scores) -> tuple[float
     return difference - math.hypot(new_below, old_above), difference + math.hypot(new_above, old_below)
 
 
-def is_decline(metric: str, interval: tuple[float, float]) -> bool:
-    """Whether the whole `interval` of a difference in `metric`, one of MAIN_METRICS, is on the worse side of zero."""
+def is_decline(metric: str, interval: tuple[float, float], plugin: PluginScore) -> bool:
+    """Whether the whole `interval` of a difference in the main score `metric` is on the worse side of zero."""
     low, high = interval
-    return low > 0 if _is_loss(metric) else high < 0
+    is_lower_better = plugin[metric] == "min" if metric in plugin else _is_loss(metric)
+    return low > 0 if is_lower_better else high < 0
 
 
 def _is_loss(metric: str) -> bool:
@@ -268,11 +285,15 @@ def _is_loss(metric: str) -> bool:
 
 
 def _show_side_by_side(
-    old_ref: str | None, of_old: Sequence[_Measurement], new_ref: str, of_new: Sequence[_Measurement]
+    old_ref: str | None,
+    of_old: Sequence[_Measurement],
+    new_ref: str,
+    of_new: Sequence[_Measurement],
+    plugin: PluginScore,
 ) -> ScoreChange | None:
     """Each version's main score, in a metric that both versions have if there is one."""
-    old_scores = _count_seen_rows(of_old)
-    new_scores = _count_seen_rows(of_new)
+    old_scores = _count_seen_rows(of_old, plugin)
+    new_scores = _count_seen_rows(of_new, plugin)
     if not old_scores and not new_scores:
         return None
 
@@ -288,19 +309,19 @@ def _show_side_by_side(
     return ScoreChange(old_ref, old, new_ref, new, seen_rows=seen_rows)
 
 
-def _count_seen_rows(measurements: Sequence[_Measurement]) -> dict[MainScore, int]:
+def _count_seen_rows(measurements: Sequence[_Measurement], plugin: PluginScore) -> dict[MainScore, int]:
     """A version's scores, each with the number of its rows that the version was trained on. Fair scores come first."""
-    counts = dict.fromkeys(_list_main_scores([one.scores for one in measurements]), 0)
+    counts = dict.fromkeys(_list_main_scores([one.scores for one in measurements], plugin), 0)
     for one in measurements:
         if one.scores.has_seen_rows:
-            counts |= dict.fromkeys(_list_main_scores([one.scores]), int(one.scores.metrics[SEEN_ROWS]))
+            counts |= dict.fromkeys(_list_main_scores([one.scores], plugin), int(one.scores.metrics[SEEN_ROWS]))
     return dict(sorted(counts.items(), key=lambda item: item[1] > 0))
 
 
-def _list_main_scores(measurements: Sequence[Scores]) -> list[MainScore]:
-    """Returns the finite scores of `measurements` in the order of MAIN_METRICS."""
+def _list_main_scores(measurements: Sequence[Scores], plugin: PluginScore) -> list[MainScore]:
+    """Returns the finite scores of `measurements`: that of `plugin`, and then in the order of MAIN_METRICS."""
     found = []
-    for pattern in MAIN_METRICS:
+    for pattern in (*plugin, *MAIN_METRICS):
         for scores in measurements:
             for name, value in scores.metrics.items():
                 if fnmatchcase(name, pattern) and isinstance(value, int | float) and math.isfinite(value):

@@ -5,6 +5,7 @@ The verdicts outlast the pipeline's run. They are no part of the version's id, r
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -35,7 +36,15 @@ class Verdict:
         refusal = f"it did not pass the gate of step `{self.step}` in pipeline `{self.pipeline}`"
         return f"{refusal} ({'; '.join(self.gates)})" if self.gates else refusal
 
+    def list_compared(self, *, passed: bool) -> dict[str, str]:
+        """By its text, the outcome of each gate that the version has `passed`, or else failed, by its scores. A gate
+        that could not compare them is left out."""
+        matches = filter(None, map(_COMPARED.match, self.gates))
+        return {match["gate"]: match.string for match in matches if (match["outcome"] == "passes") == passed}
 
+
+_COMPARED = re.compile(r"(?P<outcome>passes|does not pass) `(?P<gate>[^`]+)`: (\S+ |.* \(on all rows, \S+ )against ")
+"""What `GateResult.describe` says of a gate that has compared two numbers."""
 _VERDICTS = TypeAdapter(list[Verdict])
 
 

@@ -14,10 +14,7 @@ from itertools import islice
 import torch
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import redact_urls, shorten_url
-from lmray.components.tasks._judge.config import JudgeConfig
 from lmray.components.tasks.base import Task
-from lmray.components.tasks.loss import Loss
 from lmray.data.examples import DatasetSplits
 from lmray.data.splitting.fingerprints import decode_fingerprints, find_seen
 from lmray.errors import CapacityError, ConfigError, LmrayError
@@ -26,10 +23,10 @@ from lmray.evaluate.prepare import PreparedEvaluation, open_target_model, prepar
 from lmray.evaluate.production_report import COMPARISON_SETTINGS, ComparedScore, ProductionComparison
 from lmray.evaluate.program import score_targets
 from lmray.evaluate.result_cache import result_cache_path
+from lmray.evaluate.rivals import describe_failure, find_scoring_task
 from lmray.evaluate.score_digests import hash_scores
 from lmray.evaluate.seen_rows import describe_unknown, drop_seen
 from lmray.evaluate.versions import make_training_evaluation, make_version_job
-from lmray.job import TrainJob
 from lmray.job.base import Choices
 from lmray.job.evaluate import UNSEEN_ROWS
 from lmray.store.artifacts.artifact import Artifact, Artifacts
@@ -42,7 +39,7 @@ from lmray.store.artifacts.evaluations import (
     select_bounds,
 )
 from lmray.store.artifacts.fingerprints import has_fingerprints, read_model_fingerprints
-from lmray.store.artifacts.overview import MAX_EVALUATIONS, combine_intervals, list_main_metrics
+from lmray.store.artifacts.overview import MAX_EVALUATIONS, combine_intervals, get_plugin_score, list_main_metrics
 from lmray.store.storage.store import open_store, run_folder
 from lmray.train import shared
 from lmray.train.ending.final_evaluation import EvaluationStoppedError, check_stop, fits_device, open_result_cache
@@ -76,30 +73,15 @@ def compare_with_production(run: TrainedRun, version: Artifact, own: Measured) -
         return None
 
     production = f"{version.name}@{held[:12]}"
-    needs_new_rows = False
     try:
         return ProductionComparison(version=production, score=_compare_once(run, artifacts, version, held, own))
     except EvaluationStoppedError:  # the version is registered, so the run ends now instead of resuming later
-        problem = "the run was asked to stop"
-    except LmrayError as error:
-        needs_new_rows = error.where == UNSEEN_ROWS
-        problem = error.found if needs_new_rows or error.where == production else f"{error.where}: {error.found}"
+        stopped = LmrayError(production, "the run was asked to stop")
+        comparison = describe_failure(stopped, run.job, production, version.ref)
     except Exception as error:
-        problem = f"{type(error).__name__}: {error}"
-
+        comparison = describe_failure(error, run.job, production, version.ref)
     free_memory()
-    data = ["--data", "FILE"] if needs_new_rows else _list_data_arguments(run.job)
-    problem = redact_urls(" ".join(problem.split()))
-    return ProductionComparison(version=production, problem=problem, arguments=[production, version.ref, *data])
-
-
-def _list_data_arguments(job: TrainJob) -> list[str]:
-    """The options of `lmray evaluate` that name the validation rows of `job`."""
-    held_out = job.data.eval
-    if held_out is None:
-        return ["--data", "FILE"]
-    arguments = [word for one in held_out.sources or job.data.train for word in ("--data", shorten_url(one.source))]
-    return arguments if held_out.sources else [*arguments, "--split", f"{held_out.split:g}"]
+    return comparison
 
 
 def _compare_once(run: TrainedRun, artifacts: Artifacts, version: Artifact, held: str, own: Measured) -> ComparedScore:
@@ -125,7 +107,7 @@ def _compare_once(run: TrainedRun, artifacts: Artifacts, version: Artifact, held
 def _compare(
     run: TrainedRun, artifacts: Artifacts, version: Artifact, production: Artifact, own: Measured
 ) -> ComparedScore:
-    metrics = list_main_metrics(own.scores.metrics)
+    metrics = list_main_metrics(own.scores.metrics, get_plugin_score(version.origin))
     if not metrics or not run.prepared.scored_examples:
         raise ConfigError(UNSEEN_ROWS, "the run has no score of validation rows")
     rows = _select_unseen_rows(run, artifacts, production, own.scores)
@@ -135,7 +117,7 @@ def _compare(
     for metric in metrics:
         if is_own_comparable and (stored := _find_stored(artifacts, production, metric, own.scores.digests)):
             return _conclude(run, artifacts, version, production, metric, stored, own, num_left_out)
-        if (task := _find_task(run.job, metric)) is not None:
+        if (task := find_scoring_task(run.job, metric)) is not None:
             break
     else:
         found = f"it has no {metrics[0]} of these rows, and only a training or a paid judge can measure that"
@@ -202,15 +184,6 @@ def _find_stored(artifacts: Artifacts, version: Artifact, metric: str, digests: 
         if not scores.has_seen_rows and metric in scores.select_comparable(digests):
             return Measured(scores)
     return None
-
-
-def _find_task(job: TrainJob, metric: str) -> Task | None:
-    """The task that measures `metric` on the validation rows, unless it needs a paid judge or the base model too."""
-    for task in job.evaluate.tasks:
-        if task.reports(metric):
-            is_paid = isinstance(task, JudgeConfig) and task.server is not None
-            return None if is_paid or task.needs_base or task.needs == "model" else task
-    return Loss() if metric == "eval.loss" and job.has_token_loss and not job.method.pooling else None
 
 
 def _prepare(run: TrainedRun, made: Artifact, version: Artifact, task: Task, rows: DatasetSplits) -> PreparedEvaluation:

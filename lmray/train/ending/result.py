@@ -12,6 +12,7 @@ from statistics import median_high
 from typing import Any
 
 from lmray.common.redaction import redact_urls
+from lmray.components.methods._pruning import PruningMethod
 from lmray.components.methods.base import list_validation_metrics
 from lmray.components.tasks.base import ScoredExample
 from lmray.components.tasks.loss import Loss
@@ -35,6 +36,7 @@ from lmray.evaluate.verdict import describe_comparisons, list_differences
 from lmray.job import TrainJob
 from lmray.job.best_metric import find_task
 from lmray.models.chat import RECORDED_FIELDS
+from lmray.models.exporting.fidelity import TOLERANCES
 from lmray.models.loading.load import read_stop_token_ids
 from lmray.models.merge_rounding import ROUNDED
 from lmray.models.registration import NOT_COMPARED, Candidate, Verification, register_model, verify_model
@@ -78,6 +80,8 @@ from lmray.train.validation.method_scores import hash_method_score
 BASE_MODEL_FIELDS = ("source", "revision", "digest", "rope_scaling", "prompts", *RECORDED_FIELDS)
 """The plan's facts about the base model that an artifact records."""
 
+UNQUANTIZED_SCHEMES = ("merged", "f32", "f16", "bf16")
+"""The values of `output.quantize` that only change the format, and so excuse no loss."""
 PREFERENCE_METRICS = ("preference_accuracy", "preference_margin")
 REWARD_METRICS = ("greedy_reward", "reward")
 TOLERANCE = 1e-3
@@ -425,7 +429,7 @@ def _collect_details(run: TrainedRun, evaluations: Mapping[str, TargetResult], r
 
 
 def _describe_origin(run: TrainedRun) -> dict[str, Any]:
-    """What the artifact records of its data."""
+    """What the artifact records of its data, and of the loss that its job allows."""
     job = run.job
     origin = {
         "datasets": run.prepared.examples.findings.get("commits"),
@@ -442,6 +446,10 @@ def _describe_origin(run: TrainedRun) -> dict[str, Any]:
     }
     if job.artifact_kind == "adapter" and not drops_quantization(job):
         origin["quantization"] = job.model.quantization
+    if isinstance(job.method, PruningMethod):
+        origin["pruned_share"] = round(1 - job.method.remaining, 6)
+    if job.quantize and job.quantize not in UNQUANTIZED_SCHEMES:
+        origin["quantization_limit"] = TOLERANCES[job.quantize].max_relative_kl
     return {name: value for name, value in origin.items() if value}
 
 
@@ -467,9 +475,8 @@ def _count_model_bytes(folder: Path) -> int:
 def _make_kept_candidate(job: TrainJob, folder: Path, details: TrainingDetails) -> Candidate:
     """What the run in `folder` has saved before any `output.quantize`."""
     path = str(folder / job.artifact_kind)
-    kept = replace(details, kind=job.artifact_kind, adapter=path, model=path, quantize=None)
-    if not details.is_pruned:
-        kept = replace(kept, origin={name: value for name, value in kept.origin.items() if name != "is_compressed"})
+    origin = {name: value for name, value in details.origin.items() if name != "quantization_limit"}
+    kept = replace(details, kind=job.artifact_kind, adapter=path, model=path, quantize=None, origin=origin)
     return Candidate.from_details(kept.to_json())
 
 

@@ -14,6 +14,7 @@ from lmray.on_ray.tune.searchers import make_proposer
 from lmray.on_ray.tune.tuner import ReplayScheduler, SearchCallback, TrialSearcher
 from lmray.store.metrics.events import EventLog, read_events
 from lmray.store.storage.files import write_json
+from lmray.sweep.jobs import is_timing_job
 from lmray.sweep.program import run_sweep
 from lmray.sweep.step import advance_trial
 
@@ -65,7 +66,8 @@ class InProcess:
         return make_proposer(self.job, log)
 
     def evaluate(self, job, place):
-        self.evaluated.append(place)
+        if is_timing_job(job):
+            self.evaluated.append(place)
         return Result("succeeded", place, metrics={"eval.decode_tokens_per_s": 100.0, "run.seconds": 1.0})
 
     def fit(self, search):

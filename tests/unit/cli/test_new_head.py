@@ -184,6 +184,10 @@ class RungEngine:
                 assert math.isfinite(report[next(iter(self.sweep.objectives))]), report
                 search.record_report(trial.id, report)
 
+    def evaluate(self, job, place):
+        with open_local_context(job, place, has_report=False) as context:
+            return run_program(job, context)
+
     def _train(self, job, place, until):
         with open_local_context(job, place, has_report=False) as context:
             run_program(job, context, until=until)

@@ -48,7 +48,8 @@ def test_an_evaluation_of_the_same_rows_is_preferred_to_the_score_of_other_rows(
     store = open_store()
     old = Artifacts(store).promote(add_scored(store, tmp_path, 0.81, "a").ref, "production")
     add_scored(store, tmp_path, 0.93, "b")
-    Evaluations(store).add(Evaluation(old.ref, "", {"eval.accuracy": 0.97}, "", digests={"eval.accuracy": "b"}))
+    digests = {"eval.accuracy": "b"}
+    Evaluations(store).add(Evaluation(old.ref, "", {"eval.accuracy": 0.97}, "", digests=digests, is_unquantized=True))
 
     message = cli("artifacts", "promote", "faq", "production").err
 

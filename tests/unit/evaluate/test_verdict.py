@@ -10,9 +10,10 @@ from lmray.evaluate.verdict import Evidence, compare_evaluated, describe_compari
 from lmray.result_details import ModelDetails
 from lmray.store.artifacts.evaluations import Scores
 from lmray.store.artifacts.overview import MainScore, ScoreChange
+from lmray.store.metrics import names
 
 CONSTANT = {"most_frequent_label": {"eval.accuracy": 0.9, "eval.macro_f1": 0.47}}
-WORSE = ScoreChange("a@1", MainScore("eval.f1", 0.9), "a@2", MainScore("eval.f1", 0.5), True, is_worse=True)
+WORSE = ScoreChange("a@1", MainScore("eval.f1", 0.9), "a@2", MainScore("eval.f1", 0.5), True, {}, (-0.45, -0.35), True)
 
 
 def judge(details: ModelDetails, **scores: float) -> list[str]:
@@ -106,16 +107,40 @@ def test_without_a_paired_interval_the_two_intervals_must_not_overlap():
     assert not judge(ModelDetails(intervals=intervals), eval_f1=0.5, base_f1=0.7)
 
 
-@pytest.mark.parametrize("fields", [{"is_pruned": True}, {"quantize": {"quantize": "w4a16"}}])
-def test_a_smaller_model_may_lose_some_of_its_score_but_not_all(fields):
-    assert not judge(with_delta("eval.f1", -0.2, 0.1, **fields), eval_f1=0.5, base_f1=0.7)
-    assert judge(with_delta("eval.f1", -0.7, 0.1, **fields), eval_f1=0.0, base_f1=0.7)
+@pytest.mark.parametrize(
+    ("origin", "metrics", "is_refused"),
+    [
+        ({"pruned_share": 0.3}, {"eval.f1": 0.5, "base.f1": 0.7}, False),
+        ({"pruned_share": 0.2}, {"eval.f1": 0.5, "base.f1": 0.7}, True),
+        ({"pruned_share": 0.2}, {"eval.loss": 1.2, "base.loss": 1.0}, False),
+        ({"pruned_share": 0.2}, {"eval.loss": 1.3, "base.loss": 1.0}, True),
+        ({"pruned_share": 0.2, "constrained": ["eval.f1"]}, {"eval.f1": 0.1, "base.f1": 0.7}, False),
+        ({"pruned_share": 0.2, "constrained": ["eval.f1"]}, {"eval.f1": 0.0, "base.f1": 0.7}, True),
+        ({"pruned_share": 0.2, "constrained": ["model.bytes"]}, {"eval.f1": 0.1, "base.f1": 0.7}, True),
+        ({"constrained": ["eval.f1"]}, {"eval.f1": 0.1, "base.f1": 0.7}, True),
+        ({"quantization_limit": 0.15}, {"eval.f1": 0.6, "base.f1": 0.7}, False),
+        ({"quantization_limit": 0.01}, {"eval.f1": 0.6, "base.f1": 0.7}, True),
+        ({"quantization_limit": 0.01}, {"eval.loss": 7.06, "train.unquantized_loss": 7.05, "base.loss": 0.96}, True),
+        ({"quantization_limit": 0.15}, {"eval.loss": 1.5, "train.unquantized_loss": 0.9, "base.loss": 0.96}, False),
+        ({"quantization_limit": 0.15}, {"eval.loss": 1.1, "train.unquantized_loss": 1.05, "base.loss": 0.96}, True),
+    ],
+)
+def test_a_smaller_model_may_lose_only_what_its_job_allows(origin, metrics, is_refused):
+    margins = {"base_margins": {"eval.f1": 0.01, "eval.loss": 0.01}}
+    assert bool(find_objections(Evidence(metrics, origin | margins))) == is_refused
 
-    origin = describe_comparisons(ModelDetails(**fields), {})
-    assert not find_objections(Evidence({}, origin, change=WORSE))
-    assert find_objections(Evidence({}, origin, change=WORSE, replaces_compressed=True))
+
+def test_a_smaller_model_gets_no_allowance_against_one_that_is_as_small():
+    assert find_objections(Evidence({}, {"pruned_share": 0.3}, change=WORSE))
+    assert not find_objections(Evidence({}, {"pruned_share": 0.4}, change=WORSE))
+    assert find_objections(Evidence({}, {"pruned_share": 0.4}, change=WORSE, replaces_compressed=True))
 
 
-@pytest.mark.parametrize("scheme", ["merged", "f32", "f16", "bf16"])
-def test_another_format_is_no_compression(scheme):
-    assert judge(with_delta("eval.f1", -0.2, 0.1, quantize={"quantize": scheme}), eval_f1=0.5, base_f1=0.7)
+@pytest.mark.parametrize("better", ["min", "max"])
+@pytest.mark.parametrize("delta", [-0.2, 0.2])
+def test_a_plugins_score_is_judged_without_the_plugin(better, delta, monkeypatch):
+    metrics = {"eval.rhyme": 0.5 + delta, "base.rhyme": 0.5, "eval.loss": 1.0}
+    with monkeypatch.context() as patch:
+        patch.setitem(names._PLUGIN_METRICS, "eval.rhyme", names.Metric("", "", better))
+        origin = describe_comparisons(with_delta("eval.rhyme", delta, 0.1), metrics)
+    assert bool(find_objections(Evidence(metrics, origin))) == ((delta < 0) == (better == "max"))

@@ -42,7 +42,7 @@ def test_promotion_without_a_gate_takes_no_model_that_is_wrong_or_worse(fake, ma
     fake.score = 0.4
     (failure,) = fake(job.changed(RETRAIN)).details["failed"]
     assert "production.eval.exact_match" in failure and stages() == first
-    assert fake(job.changed(RETRAIN | {"steps.evaluate.gate": []})).status == "succeeded" and stages() != first
+    assert fake(job.changed(RETRAIN | {"steps.evaluate.gate": []})).status == "failed" and stages() == first
 
 
 def test_default_gate_goes_to_all_scores_before_the_promotion(make):

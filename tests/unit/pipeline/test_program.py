@@ -84,7 +84,11 @@ def test_regression_fails_gate_and_leaves_production(fake, make, stages):
         for one in fake.messages
     )
     assert fake(make(with_rate(0.1))).status == "failed" and fake.ran == []
-    lower = {**with_rate(0.1), "evaluate": {"job": EVALUATE, "gate": ["eval.exact_match >= 0.4", "eval.loss < 1"]}}
+    other = {**with_rate(0.1), "evaluate": {"job": EVALUATE, "gate": ["eval.exact_match >= 0.4", "eval.loss < 1"]}}
+    assert fake(make(other)).status == "failed" and stages() == before
+
+    gate = "eval.exact_match >= production.eval.exact_match - 0.2"
+    lower = {**with_rate(0.1), "evaluate": {"job": EVALUATE, "gate": [gate, "eval.loss < 1"]}}
     assert fake(make(lower)).status == "succeeded" and fake.ran == []
     assert stages() != before
 

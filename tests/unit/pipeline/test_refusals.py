@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.verdicts import list_refusals
 from lmray.store.storage.store import open_store
-from tests.unit.pipeline.conftest import PROMOTE, TRAIN
+from tests.unit.pipeline.conftest import FORCE, PROMOTE, TRAIN
 
 FAILING = "eval.loss <= 0.1"
 BY_NAME = {"promote": {"promote": {"artifact": "colours", "stage": "production"}}}
@@ -32,10 +34,15 @@ def test_another_pipeline_refuses_the_version_until_a_person_promotes_it(fake, m
     assert fake(make(BY_NAME, name="other")).status == "succeeded"
 
 
-def test_without_its_gate_the_pipeline_promotes_and_warns(fake, make, stages, caplog):
-    fake(make(gated(FAILING)))
-    assert fake(make(gated())).status == "succeeded"
-    assert "production" in stages() and FAILING in caplog.text
+@pytest.mark.parametrize("remaining", [[], ["train.loss <= 2"]])
+def test_removing_a_gate_overrules_nothing(fake, make, stages, remaining):
+    fake(make(gated(FAILING, *remaining)))
+    for _ in range(2):
+        [why] = fake(make(gated(*remaining))).details["failed"]
+        assert FAILING in why and "--force" in why and not stages()
+
+    assert fake(make(gated(*remaining) | {"promote": FORCE})).status == "succeeded"
+    assert "production" in stages()
 
 
 def test_the_remaining_gates_lift_the_refusal(fake, make):

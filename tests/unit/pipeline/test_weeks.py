@@ -235,13 +235,18 @@ def release_kind(kind, model, folder, make, *, trained, checked, gate):
         rows = [{"prompt": f"Ticket {number}", **make_answer(number)} for number in numbers]
         return [{"source": str(write_jsonl(folder / name, rows))}]
 
-    scored = {}
+    scored = []
+
+    def score_in_ending(prepared, worker):
+        scored.append({read_number(row.prompt[0]["content"]) for row in prepared.held_out.examples})
+        return score_targets(prepared, worker)
 
     def run_job(job, **options):
-        result = run_in_process(job, **options)
+        with mock.patch("lmray.train.ending.production.score_targets", score_in_ending):
+            result = run_in_process(job, **options)
         if job.kind == "evaluate":
             lines = completions_path(Path(result.run), job.targets[-1].label).read_text().splitlines()
-            scored[job.name.rpartition(".")[2]] = set(map(read_number, lines))
+            scored.append(set(map(read_number, lines)))
         return result
 
     training = {
@@ -269,7 +274,7 @@ def test_a_task_after_any_method_is_compared_on_unseen_rows(kind, tiny_model, tm
     assert verdict["passed"], verdict
     assert verdict["bound"] is not None
     with_reference = set(range(20, 28, 1 if kind == "pairs" else 2))
-    assert scored == {"production": with_reference, "candidate": with_reference}
+    assert scored == [with_reference, with_reference], "each version is scored once"
 
 
 @pytest.mark.parametrize("seen", [[], [0]])

@@ -90,6 +90,25 @@ def test_a_comparison_outlasts_the_checks_of_both_versions_on_other_rows(rivals)
     assert change.is_worse and change.old.value == pytest.approx(0.8)
 
 
+def test_only_scores_of_the_same_quantization_are_paired(rivals):
+    old, new, add = rivals
+    add(old, 0.9, "rows", is_unquantized=True)
+    add(old, 0.5, "rows", asked="nf4")
+    assert not add(new, 0.7, "rows", asked="int8").is_comparable
+    assert add(new, 0.7, "rows", asked="nf4").old.value == 0.5
+    add(new, 0.7, "rows", is_unquantized=True)
+    assert add(old, 0.5, "rows", asked="fp4").is_worse
+
+
+@pytest.mark.parametrize("better", ["min", "max"])
+def test_a_plugins_main_score_is_compared_in_its_direction(rivals, better):
+    old, new, add = rivals
+    add(old, 0.9, "rows", metric="eval.rhyme")
+    add(new, 0.5, "rows", metric="eval.rhyme")
+    change = compare_main_scores(open_store(), old, replace(new, origin={"plugin_score": {"eval.rhyme": better}}))
+    assert change.is_comparable and change.is_worse == (better == "max")
+
+
 def test_the_newest_fair_comparison_decides(rivals):
     old, new, add = rivals
     add(old, 0.9, "first")

@@ -7,6 +7,7 @@ import pytest
 
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.recheck import add_evaluation
+from lmray.evaluate.rivals import find_scoring_task
 from lmray.job import TrainJob
 from lmray.launcher.summary import StoreAccess, summarize
 from lmray.store.artifacts.artifact import Artifacts
@@ -152,5 +153,5 @@ def test_a_model_that_kills_the_run_is_not_loaded_again(first, train, monkeypatc
 def test_no_hosted_judge_is_paid_for_it(tiny_model):
     judge = {"name": "judge", "model": "big", "server": {"url": "http://127.0.0.1:1/v1"}}
     job = TrainJob(name="n", model=str(tiny_model), data="rows.csv", evaluate={"tasks": [judge, "f1"]})
-    assert production._find_task(job, "eval.judge_score") is None
-    assert production._find_task(job, "eval.f1").name == "f1"
+    assert find_scoring_task(job, "eval.judge_score") is None
+    assert find_scoring_task(job, "eval.f1").name == "f1"
