@@ -113,7 +113,6 @@ def _is_text_list(cells: object) -> bool:
 
 
 def _hide_server_paths(folder: Path, base: str) -> None:
-    (folder / "README.md").unlink(missing_ok=True)
     (folder / BASE_SOURCE_FILE).unlink(missing_ok=True)
     name = _read_base_name(folder)
     if name.startswith("/") or ":" in name:  # a folder, a bucket or an artifact
