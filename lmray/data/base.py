@@ -162,6 +162,8 @@ class DataRow:
     """The record's cells, by column."""
     class_names: ClassNames = field(default_factory=dict)
     """The names that the record's file declares for each `ClassLabel` column, whose cells are indices."""
+    bad_cells: Mapping_[str, DataError] = field(default_factory=dict)
+    """Why a column of a table cannot be read in this row. Only a file with `keeps_bad_cells` yields such rows."""
 
     def locate(self, column: str) -> str:
         """The location of a cell, for error messages."""

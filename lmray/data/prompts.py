@@ -34,7 +34,7 @@ from lmray.data.images.files import ImageFiles, check_unchanged, dump_turns, loa
 from lmray.data.images.reader import ImageReader, list_key_inputs
 from lmray.data.mappings.gateway_log import GatewayLog, describe_unread
 from lmray.data.readers.sources import OpenedSource, open_source
-from lmray.data.readers.unused_columns import UnusedColumns
+from lmray.data.readers.unused_columns import UnusedColumns, check_cells
 from lmray.data.reasoning import split_reasoning
 from lmray.data.sources.detect import HEAD_ROWS, check_format, detect
 from lmray.data.spec import READER_FIELDS, PromptSource, PromptSpec
@@ -95,7 +95,11 @@ class PromptDataset(LazySequence[PromptRow]):
 def read_prompts(spec: PromptSpec, *, takes_images: bool = False) -> PromptDataset:
     """Reads the prompts of `spec`. Raises DataError for missing, malformed or empty data, with the file, row and
     column, and for an image unless the model `takes_images`; CapacityError if the cache cannot be written."""
-    opened = [open_source(item.source, item.mapping, **item.model_dump(include=READER_FIELDS)) for item in spec.sources]
+    columns = tuple(filter(None, (spec.id, spec.adapter)))  # a sheet may hide them
+    opened = []
+    for source in spec.sources:
+        options = source.model_dump(include=READER_FIELDS)
+        opened.append(open_source(source.source, source.mapping, **options, columns=columns, keeps_bad_cells=True))
     images = list_key_inputs(spec.sources, takes_images=takes_images)
     key = sha256_json([code_digest(), dump(spec), [source.inputs for source in opened], images])
     reader = _PromptReader(spec, opened, ImageFiles() if takes_images else None)
@@ -149,6 +153,7 @@ class _PromptReader:
         for row in chain(head, opened.rows):
             if self._is_full():
                 break
+            check_cells(row, mapping.to_prompt, used=(self.spec.id, self.spec.adapter, *images.used_columns))
             if not mapping.accepts(row):
                 continue
             try:

@@ -18,6 +18,7 @@ from lmray.config import Document, decode, dump
 from lmray.config.tree import get_value
 from lmray.config.writer import to_inline_yaml
 from lmray.data.base import DataRow, Mapping
+from lmray.data.cells.text import list_names
 from lmray.data.columns.kinds import list_columns
 from lmray.data.columns.names import COMPLETION_WORDS, find_by_name
 from lmray.data.columns.roles import find_prompt
@@ -177,8 +178,11 @@ def guess_prompt_mapping(
         UnsureGuessError: Several columns may be the prompt.
     """
     options = source.model_dump(include=READER_FIELDS)
+    # A sheet may hide the columns that the known mappings name.
+    values = [value for mapping in known for _, value in mapping if isinstance(value, str | tuple)]
+    named = tuple(name for value in values for name in list_names(value) if isinstance(name, str))
     try:
-        opened, head = read_head(source.source, **options)
+        opened, head = read_head(source.source, **options, columns=named, keeps_bad_cells=True)
     except DataError:
         return None
     if opened.mapping:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from ast import literal_eval
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, dropwhile, islice
@@ -43,34 +44,46 @@ def convert_records(
     records: Iterator[Record], file: DataFile, delimiter: str | None, *, hidden: Collection[int] = ()
 ) -> Iterator[DataRow]:
     """The rows below the header. `delimiter` is None for a sheet, whose rows may have any length. Of the `hidden`
-    columns, only those in `file.columns` are read. An error value makes a bad row, unless no mapping reads it."""
-    header, records = _split_header(records, file)
+    columns, only those in `file.columns` are read. An error value makes a bad row, unless no mapping reads it. With
+    `file.keeps_bad_cells` no row is bad, and each row names the cells that cannot be read."""
+    header, records = split_header(records, file)
     if header is None:
         return
-    names = _read_column_names(header, file)
+    names = [name if name in file.columns else name.strip() for name in header.cells]
+    duplicates = _find_duplicates(names, f"{file.name}:{header.number}")
+    if duplicates and not file.keeps_bad_cells:
+        raise next(iter(duplicates.values()))
+
     omitted = {column for column in hidden if not file.count_known(names[column : column + 1])}
     if shown := [f"`{names[column]}`" for column in sorted(omitted) if any(names[column : column + 1])]:
         file.note(f"{file.name}: hidden column {', '.join(shown)}; unhide it, or name it in `mapping`")
     used = ["" if column in omitted else name for column, name in enumerate(names)]
     read = {name.casefold() for name in (*file.columns, *LIKELY_INPUT)} if file.count_known(names) else None
+
     for record in _convert_literals(records):
         where = f"{file.name}:{record.number}"
-        try:
-            if delimiter is not None:
-                _check_length(names, record.cells, where, delimiter)
-            for column in record.errors:
+        cells = ["" if column in omitted else cell for column, cell in enumerate(record.cells)]
+        misplaced = {} if delimiter is None else _find_misplaced(names, cells, where, delimiter)
+        error_values = {}
+        for column in record.errors:
+            if column not in omitted:
                 name = _get_name(names, column)
-                if column not in omitted and (read is None or name.casefold() in read):
-                    found = f"column `{name}` holds the error value {record.cells[column]}"
-                    raise DataError(where, found, hint="correct the cell's formula")
-        except DataError as error:
-            file.bad_row(error)
+                found = f"column `{name}` holds the error value {cells[column]}"
+                error_values[name] = DataError(where, found, hint="correct the cell's formula")
+
+        if file.keeps_bad_cells:
+            values = _zip_cells(used, cells[: len(names)] if misplaced else cells)
+            yield DataRow(where, values, bad_cells=error_values | misplaced | duplicates)
+            continue
+        errors = [*misplaced.values()]
+        errors += [error for name, error in error_values.items() if read is None or name.casefold() in read]
+        if errors:
+            file.bad_row(errors[0])
         else:
-            cells = ["" if column in omitted else cell for column, cell in enumerate(record.cells)]
             yield DataRow(where, _zip_cells(used, cells))
 
 
-def _split_header(records: Iterator[Record], file: DataFile) -> tuple[Record | None, Iterator[Record]]:
+def split_header(records: Iterator[Record], file: DataFile) -> tuple[Record | None, Iterator[Record]]:
     """The header and the records below it."""
     if (number := file.header_row) is not None:
         records = dropwhile(lambda record: record.number < number, records)
@@ -166,23 +179,28 @@ def _literal_to_json(cell: str) -> str:
         return cell
 
 
-def _read_column_names(header: Record, file: DataFile) -> list[str]:
-    names = [name if name in file.columns else name.strip() for name in header.cells]
-    if duplicates := sorted({name for name in names if name and names.count(name) > 1}):
-        hint = "rename one; if the header is another row, name it with `header_row: NUMBER`"
-        raise DataError(
-            f"{file.name}:{header.number}", f"the header names a column twice: {', '.join(duplicates)}", hint=hint
-        )
-    return names
+def _find_duplicates(names: list[str], where: str) -> dict[str, DataError]:
+    """The error of each name that several columns have."""
+    hint = "rename one; if the header is another row, name it with `header_row: NUMBER`"
+    duplicates = sorted(name for name, count in Counter(names).items() if name and count > 1)
+    return {name: DataError(where, f"the header names a column twice: {name}", hint=hint) for name in duplicates}
 
 
-def _check_length(names: list[str], cells: list[str], where: str, delimiter: str) -> None:
-    """Trailing unnamed columns may be missing."""
-    if len(cells) != len(names) and (any(cells[len(names) :]) or any(names[len(cells) :])):
+def _find_misplaced(names: list[str], cells: list[str], where: str, delimiter: str) -> dict[str, DataError]:
+    """The error of each column that a record of the wrong length leaves in doubt. Trailing unnamed columns may be
+    missing."""
+    if any(cells[len(names) :]):  # any of its cells may have been split
         sign = {",": "comma", ";": "semicolon", "\t": "tab"}.get(delimiter, delimiter)
-        too_long_hint = f"quote cells that contain a {sign}; if the header is another row, set `header_row: NUMBER`"
-        hint = too_long_hint if len(cells) > len(names) else "check for a missing quote"
-        raise DataError(where, f"has {len(cells)} fields, the header {len(names)}: {', '.join(names)}", hint=hint)
+        hint = f"quote cells that contain a {sign}; if the header is another row, set `header_row: NUMBER`"
+        columns = range(len(names))
+    elif any(names[len(cells) :]):
+        hint = "check for a missing quote"
+        may_hold_rows = any("\n" in cell or "\r" in cell for cell in cells)  # behind a stray quote
+        columns = range(0 if may_hold_rows else len(cells), len(names))
+    else:
+        return {}
+    error = DataError(where, f"has {len(cells)} fields, the header {len(names)}: {', '.join(names)}", hint=hint)
+    return {_get_name(names, column): error for column in columns}
 
 
 def _zip_cells(names: list[str], cells: list[str]) -> dict[str, str]:

@@ -1,11 +1,13 @@
-"""Finds the non-empty columns of a source that its mapping does not read."""
+"""Finds which columns of a source its mapping reads, and which non-empty columns it does not."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from lmray.data.base import DataRow
+from lmray.errors import DataError
 
 MAX_COLUMNS = 100
 LIKELY_INPUT = frozenset(
@@ -45,6 +47,18 @@ class UnusedColumns:
             self._read(DataRow(row.where, _AccessRecorder(row.value, self._used), row.class_names))
             self._unused |= dict.fromkeys(name for name in new if name not in self._used)
             self._known.update(new)
+
+
+def check_cells(row: DataRow, read: Callable[[DataRow], object], *, used: Iterable[str | None] = ()) -> None:
+    """Raises the error of a bad cell of `row`, if `read` accesses its column or `used` names it."""
+    if not row.bad_cells:
+        return
+    accessed = set(filter(None, used))
+    with suppress(DataError):  # the caller meets it again, unless a bad cell is its cause
+        read(DataRow(row.where, _AccessRecorder(row.value, accessed), row.class_names))
+    for column, error in row.bad_cells.items():
+        if column in accessed:
+            raise error
 
 
 def _read_nothing(row: DataRow) -> None:

@@ -7,9 +7,14 @@ import pytest
 
 from lmray.data.examples import read_examples
 from lmray.data.guessing.guess import inspect_source
+from lmray.data.mappings.columns import Columns
+from lmray.data.prompts import read_prompts
+from lmray.data.readers.data_file import DataFile
+from lmray.data.readers.excel import open_sheet
 from lmray.data.readers.files import read_rows
-from lmray.data.spec import DataSource, DataSpec
+from lmray.data.spec import DataSource, DataSpec, PromptSource, PromptSpec
 from lmray.errors import DataError
+from lmray.generate.choices import guess_prompt_mapping
 
 HEADER = ["Frage", "Antwort", "Team"]
 BODY = [[f"Wo ist Paket {number}?", f"Im Lager {number}.", "Versand"] for number in range(3)]
@@ -115,6 +120,36 @@ def test_an_error_value_makes_a_bad_row_if_its_column_is_read(tmp_path, suffix):
         read_examples(DataSpec(train=(source,)))
     examples = read_examples(DataSpec(train=(source,), bad_rows="skip"))
     assert [item.completion for item in examples.train] == ["ok", *(row[1] for row in BODY)]
+
+
+@pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
+def test_prompts_need_only_their_own_columns_to_be_readable(tmp_path, suffix):
+    def hide_ids(sheet):
+        sheet.column_dimensions["A"].hidden = True
+
+    rows = [["Nr", "Frage", "Antwort", "Team", "Team"], ["007", "Wo?", "#N/A", "x", "y"], ["008", "Wann?"]]
+    path = write_table(tmp_path / f"t{suffix}", rows, hide_ids)
+    trained = Columns(prompt="Frage", completion="Antwort")
+    assert guess_prompt_mapping(PromptSource(source=str(path)), [trained], option="") == trained
+
+    def ask(mapping):
+        return read_prompts(PromptSpec(sources=(PromptSource(source=str(path), mapping=mapping),), id="Nr"))
+
+    assert [(row.id, row.prompt.messages[0]["content"]) for row in ask(trained)] == [("007", "Wo?"), ("008", "Wann?")]
+    with pytest.raises(DataError, match=r":2: column `Antwort` holds the error value #N/A"):
+        ask(Columns(prompt="Frage", system="Antwort"))
+    with pytest.raises(DataError, match=r":1: the header names a column twice: Team"):
+        ask(Columns(prompt=("Frage", "Team")))
+
+
+def test_cells_that_have_only_a_format_are_not_read(tmp_path):
+    def fill(sheet):
+        for place in ("B2", "XFD1", "XFD2", "A5000"):
+            sheet[place].number_format = "0%"
+
+    path = write_table(tmp_path / "t.xlsx", [HEADER, ["a", None, "c"]], fill)
+    with open_sheet(DataFile(path, "t")) as sheet:
+        assert list(sheet.read_values()) == [HEADER, ["a", "", "c"]]
 
 
 def test_hidden_rows_and_columns_are_named(tmp_path):
