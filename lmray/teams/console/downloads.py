@@ -48,14 +48,13 @@ class DownloadRoutes:
     async def list_prompts(self, http: Request, id: str) -> dict[str, Any]:
         """The query names the columns, and how the file is read."""
         get_auth(http).require_training(http)
-        roles = {role: column for role in ROLES if (column := http.query_params.get(role))}
-        if "prompt" not in roles:
+        if not http.query_params.get("prompt"):
             raise RequestError("prompt", "is missing", allowed="the name of the column with the input")
-        inputs = http.query_params.getlist("prompt")
-        return await self._process(http, id, roles=roles, inputs=inputs)
+        return await self._process(http, id)
 
     async def add_columns(self, http: Request, id: str, format: str = "xlsx") -> Response:
-        """The file with the body's columns, `{NAME: [TEXT, ...]}`, beside its own. Nothing is stored."""
+        """The file with the body's columns, `{NAME: [TEXT, ...]}`, beside its own. The query is that of
+        `list_prompts`, so that the same rows are read. Nothing is stored."""
         get_auth(http).require_training(http)
         if format not in ("xlsx", "csv"):
             raise RequestError("format", f"is `{format[:40]}`", allowed="xlsx, csv")
@@ -83,7 +82,9 @@ class DownloadRoutes:
                 return _send_file(path)
 
     async def _process(self, http: Request, id: str, **task: object) -> dict[str, Any]:
-        options = {"reading": parse_reader_options(http.query_params), **task}
+        query = http.query_params
+        roles = {role: column for role in ROLES if (column := query.get(role))}
+        options = {"reading": parse_reader_options(query), "roles": roles, "inputs": query.getlist("prompt"), **task}
         result = await self._team.read_in_child(http, id, SHEET_READER, options)
         if "error" in result:
             raise HttpError(400, error_body(result["error"], code="invalid_file"))

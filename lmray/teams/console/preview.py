@@ -45,7 +45,7 @@ def preview_file(path: Path, name: str, sheet: str | None = None, **options: Any
     """`columns`, `rows` of text, `num_rows` (a lower bound unless `is_counted`), `sheets`, the detected `format`,
     the `guess` of each role's column, whether a row `has_choices`, a `doubt` and a `warning` about the guess, an
     `example` as turns, and `notes` on what is not read; or `error` and `sheets`. `name` stands for the file in
-    messages; `options` are `encoding` and `header_row`."""
+    messages; `options` are those of `read_rows`."""
     errors: list[DataError] = []
     sheets: list[str] = []
     notes: list[str] = []

@@ -83,9 +83,11 @@ class TeamRoutes:
             "max_file_bytes": self._plan.max_file_bytes,
         }
 
-    async def preview_file(self, http: Request, id: str) -> dict[str, Any]:
+    async def preview_file(self, http: Request, id: str, to_answer: bool = False) -> dict[str, Any]:
+        """A file `to_answer` needs only its input columns to be readable."""
         self._teams.authorize(http)
-        return await self.read_in_child(http, id, PREVIEW_READER, parse_reader_options(http.query_params))
+        options = parse_reader_options(http.query_params) | {"keeps_bad_cells": to_answer}
+        return await self.read_in_child(http, id, PREVIEW_READER, options)
 
     async def read_in_child(self, http: Request, id: str, reader: str, options: Mapping[str, Any]) -> dict[str, Any]:
         """What the function `reader` returns for the team's file `id`."""
@@ -103,11 +105,15 @@ class TeamRoutes:
         return summarize_validation(await await_unless_disconnected(http, check))
 
     async def get_held_out(self, http: Request, id: str) -> dict[str, Any]:
-        """The first validation rows; none before the job is validated."""
+        """The first validation rows, and the `columns` that inputs were read from; none before the job is validated."""
         validation = await self._teams.call(self._jobs.read_validation, self._teams.authorize(http)[0], id)
-        if validation is None or not validation.held_out:
+        if validation is None or not validation.job:
             return {"rows": [], "num_rows": 0}
-        return {"rows": validation.held_out, "num_rows": validation.report["data"]["eval_examples"]}
+        mapping = validation.job["data"]["train"][0]["mapping"]
+        prompt = mapping.get("prompt") or mapping.get("instruction")
+        columns = {"prompt": prompt, "context": mapping.get("input"), "system": mapping.get("system")}
+        num_rows = validation.report["data"]["eval_examples"] if validation.held_out else 0
+        return {"rows": validation.held_out, "num_rows": num_rows, "columns": columns}
 
     async def get_yaml(self, http: Request, id: str) -> dict[str, Any]:
         """Null before the job is validated."""

@@ -3,7 +3,7 @@
 import { complete, get } from "./api.js";
 import { fill, h } from "./dom.js";
 
-/** `{rows: [{where, messages, tools, expected}], num_rows}`. */
+/** `{rows: [{where, messages, tools, expected}], num_rows, columns: {prompt, context, system}}`. */
 export function getHeldOut(job, signal) {
   return get(`api/jobs/${job}/held-out`, signal);
 }

@@ -1,6 +1,6 @@
 // The last step: a version of a model answers a file of new rows, or leaves the console for another tool.
 
-import { toMessages } from "./answers.js";
+import { getHeldOut, toMessages } from "./answers.js";
 import { complete, download, get, load, save, upload } from "./api.js";
 import { readerFields, toOption } from "./columns.js";
 import { actionButton, announce, failure, field, fill, h, select, table, waiting } from "./dom.js";
@@ -13,11 +13,11 @@ const ROLES = { prompt: "Input", context: "Extra input", system: "System prompt"
 const toQuery = (values) => new URLSearchParams(
   Object.entries(values).flatMap(([name, value]) => [value].flat().filter(Boolean).map((one) => [name, one])));
 
-/** The input's column. A model that was trained on several names them in its sample `input`, as lines `NAME: TEXT`. */
-function guessInput({ columns, guess }, input) {
-  const find = (name) => `\n${input}`.indexOf(`\n${name}: `);
-  const named = columns.filter((name) => find(name) >= 0).sort((first, second) => find(first) - find(second));
-  return named.length > 1 ? named : [guess.prompt].flat().find((name) => columns.includes(name)) ?? columns[0];
+/** Each role's columns: those that the version was `trained` on, if the file has them, and else a guess. */
+function guessColumns({ columns, guess }, trained = {}) {
+  const found = Object.fromEntries(
+    Object.entries(trained).filter(([, names]) => [names].flat().every((name) => columns.includes(name))));
+  return found.prompt ? found : { prompt: [guess.prompt].flat().find((name) => columns.includes(name)) ?? columns[0] };
 }
 
 /** `{text, note}`. A row that the model refuses gets a note; any other failure stops the work, which can go on. */
@@ -37,24 +37,26 @@ async function answerRow(model, { messages, problem }, system, signal) {
   }
 }
 
-function results({ file, reading, answers }, prompts, errors, signal) {
-  const numNotes = answers.filter(({ note }) => note).length, columns = { Answer: answers.map(({ text }) => text) };
-  if (numNotes) columns.Note = answers.map(({ note }) => note);
-  const button = (format, label) => actionButton("button", label, () => download(
-    `api/files/${file.id}/answers?${toQuery({ ...reading, format })}`,
-    `${file.filename.replace(/\.\w+$/, "")}-answers.${format}`, { method: "POST", json: columns, signal }), errors);
+function results({ file, reading, columns, answers }, prompts, errors, signal) {
+  const numNotes = answers.filter(({ note }) => note).length, added = { Answer: answers.map(({ text }) => text) };
+  if (numNotes) added.Note = answers.map(({ note }) => note);
+  const button = (format, label, suffix = format) => actionButton("button", label, () => download(
+    `api/files/${file.id}/answers?${toQuery({ ...reading, ...columns, format })}`,
+    `${file.filename.replace(/\.\w+$/, "")}-answers.${suffix}`, { method: "POST", json: added, signal }), errors);
+  const textSuffix = /\.tsv$/i.test(file.filename) ? "tsv" : "csv";  // the file keeps its delimiter
   const cell = (text) => h("div.text.clamp", { dir: "auto" }, text);
   const rows = answers.slice(0, NUM_SHOWN).map(({ text, note }, index) =>
     [cell(prompts[index].messages?.at(-1).content), cell(text || note)]);
   return [
     h("p", `${count(answers.length, "row")} done.`, numNotes > 0 && ` See the column Note for ${numNotes} of them.`),
     table(["Input", "Answer"], rows),
-    h("div.actions", button("xlsx", "Download as Excel"), button("csv", "Download as CSV")),
+    h("div.actions", button("xlsx", "Download as Excel"),
+      button("csv", `Download as ${textSuffix.toUpperCase()}`, textSuffix)),
   ];
 }
 
 /** The answers so far stay in the tab, so that a reload or a failure loses none. */
-export function answerFilePanel({ name: model, number }, { system, input }, signal) {
+export function answerFilePanel({ name: model, number, job }, { system }, signal) {
   const key = `apply.${model}`, choices = h("div.stack"), output = h("div.stack"), errors = h("div");
   let state = load(key);
   function change(changes) {
@@ -83,14 +85,16 @@ export function answerFilePanel({ name: model, number }, { system, input }, sign
   }
   async function showChoices() {
     fill(choices, waiting("Reading the file…"));
-    const preview = await get(`api/files/${state.file.id}/preview?${toQuery(state.reading)}`, signal);
+    const query = toQuery({ ...state.reading, to_answer: true });
+    const preview = await get(`api/files/${state.file.id}/preview?${query}`, signal);
     const fields = readerFields(state.file, preview, state.reading, (changes) => {
       change({ reading: { ...state.reading, ...changes }, columns: null });
       showChoices().catch(showError);
     });
     if (preview.error) return fill(choices, h("div.fields", fields), failure("It cannot be read", preview.error));
-    const guessed = guessInput(preview, input);
-    state.columns ??= { prompt: guessed };
+    const proposed = guessColumns(preview, job ? (await getHeldOut(job, signal)).columns : {});
+    const guessed = proposed.prompt;
+    state.columns ??= proposed;
     const roleField = ([role, label]) => {
       const names = new Set(role === "prompt" ? [...preview.columns, toOption(guessed)] : ["", ...preview.columns]);
       const toColumns = (option) => option === toOption(guessed) ? guessed : option;

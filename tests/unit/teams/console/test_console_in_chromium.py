@@ -208,7 +208,7 @@ def answer_file_and_export(page) -> None:
     press(page, "link", "tickets")
     content = make_workbook(new=[("Ticket", "id"), ("Parcel 7 is late", 1), (None, 2), (HOSTILE, 3)])
     page.get_by_label("A table of new rows").set_input_files({"name": "new.xlsx", "mimeType": XLSX, "buffer": content})
-    page.get_by_role("combobox").first.select_option("Ticket")
+    expect(page.get_by_role("combobox").first).to_have_value("Ticket")
     press(page, "button", "Answer 3 rows")
     see(page, "3 rows done")
     page.get_by_text("Export version 1").scroll_into_view_if_needed()

@@ -229,6 +229,7 @@ def test_findings_account_for_every_row_and_mark_the_answer(keyed):
     assert [span["text"] for span in found["examples"][-1] if span["supervised"]] == ["shipping<|im_end|>"]
     held_out = keyed.ann.get(f"{API}/jobs/{keyed.job['id']}/held-out").json()
     assert len(held_out["rows"]) == held_out["num_rows"] == rows["held_out"] > 0
+    assert held_out["columns"] == {"prompt": "Ticket", "context": None, "system": None}
 
 
 def test_a_teams_pages_have_no_path_of_the_store(keyed):
