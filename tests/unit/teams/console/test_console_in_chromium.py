@@ -238,7 +238,11 @@ def check_in_this_process(app: FastAPI) -> None:
 def test_from_an_excel_file_to_a_promoted_model_and_its_answer(browser, tiny_model, tmp_path):  # noqa: F811
     queue, template = InlineQueue(), "fine_tuning.job={train: {learning_rate: 0.02}}"
     check_in_this_process(app := build_console_app(tiny_model, tmp_path / "store", queue, template))
-    with serving(app, "/team-a") as url, visiting(browser, f"{url}/console#key={app.state.secret}", **LAPTOP) as page:
+    refusals = ("409 (Conflict)",)  # of the promotions that the test then overrules
+    with (
+        serving(app, "/team-a") as url,
+        visiting(browser, f"{url}/console#key={app.state.secret}", errors=refusals, **LAPTOP) as page,
+    ):
         add_file(page)
         start_job(page, epochs=12)
         stop_and_resume(page, queue)
