@@ -83,7 +83,8 @@ def test_both_versions_are_scored_on_the_rows_that_neither_has_seen(first, train
     assert first.ref in summary.lines[0].text and "promote" not in summary.lines[-1].code
     assert "Against production" in (Path(result.run) / "report.html").read_text()
 
-    evaluated = run_in_process(make_job(EvaluateCommand([first.ref, result.artifact], "loss", [write(range(10, 17))])))
+    job = make_job(EvaluateCommand([first.ref, result.artifact], "loss", [write(range(10, 17))]))
+    evaluated = run_in_process(job.changed({"model.dtype": "float32"}))  # on some CPUs, `auto` is bfloat16
     losses = [metrics["eval.loss"] for metrics in evaluated.details["targets"].values()]
     assert losses == pytest.approx([score["production"], score["tuned"]], rel=1e-5)
 
