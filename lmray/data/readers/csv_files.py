@@ -49,7 +49,6 @@ def name_by_position(num_columns: int) -> list[str]:
 def read_csv(file: DataFile, dialect: CsvDialect | None = None) -> Iterator[DataRow]:
     """Yields the rows of `file` with their line numbers. Blank records are skipped."""
     dialect = dialect or sniff_dialect(file)
-    reader = _open_reader(file, dialect, file.iter_lines(), strict=True)
 
     # A stray quote makes one bad record of many lines. The search for the header reads ahead, so several are kept.
     recent = deque[Record](maxlen=3 * MAX_HEADER_SEARCH)
@@ -65,12 +64,18 @@ def read_csv(file: DataFile, dialect: CsvDialect | None = None) -> Iterator[Data
                 num_breaks = sum(len(re.findall(r"\r\n?|\n", cell)) for cell in record.cells)
                 _report_swallowed_lines(file, record.number, record.number + num_breaks)
 
-    records = map(remember, _drop_code_fence(_read_records(reader, file), file))
+    records = map(remember, read_records(file, dialect))
     table = replace(file, bad_row=report)
     if dialect.header is not None and dialect.header.number == 0:
         records = chain([dialect.header], records)
         table = replace(table, header_row=0)
     yield from convert_records(records, table, dialect.delimiter)
+
+
+def read_records(file: DataFile, dialect: CsvDialect) -> Iterator[Record]:
+    """The records of `file` that are not blank, with its header and any lines above that."""
+    reader = _open_reader(file, dialect, file.iter_lines(), strict=True)
+    return _drop_code_fence(_read_records(reader, file), file)
 
 
 def find_sheet_rows(file: DataFile, lines: Collection[int]) -> dict[int, int]:

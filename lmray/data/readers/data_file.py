@@ -70,6 +70,8 @@ class DataFile:
     """Whether quotes enclose a table's cells, or are ordinary characters. Default: told from the file."""
     wants_plain_text: bool = False
     """The job says that the file is running text, whatever shape its lines have."""
+    keeps_bad_cells: bool = False
+    """Whether a table's rows are yielded with their `bad_cells`, for a caller that needs only some columns."""
 
     @property
     def kind(self) -> str:

@@ -62,6 +62,7 @@ def read_rows(
     partitions: tuple[Partition, ...] = (),
     find_day_fields: Callable[[], frozenset[FieldPath]] | None = None,
     quoting: Quoting | None = None,
+    keeps_bad_cells: bool = False,
 ) -> Iterator[DataRow]:
     """Yields the records of `path` with their locations: `file:line` for JSON lines, text and CSV, else `file:row`.
 
@@ -72,7 +73,7 @@ def read_rows(
     columns = (*KNOWN_COLUMNS, *columns)
     name = display_name or str(path)
     file = DataFile(path, name, encoding, columns, bad_row, sheet, note, header_row, partitions, find_day_fields)
-    return parse_pieces(read_pieces(replace(file, quoting=quoting)), bad_row)
+    return parse_pieces(read_pieces(replace(file, quoting=quoting, keeps_bad_cells=keeps_bad_cells)), bad_row)
 
 
 def read_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:

@@ -139,7 +139,7 @@ class PartitionColumns:
                 cells[partition.column] = partition.value
             else:
                 self._check_cell(row, cell, partition)
-        return DataRow(row.where, cells, row.class_names)
+        return replace(row, value=cells)
 
     def _check_cell(self, row: DataRow, cell: object, partition: Partition) -> None:
         if partition.value is None or _agrees(cell, partition.value):

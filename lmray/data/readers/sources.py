@@ -73,6 +73,7 @@ def open_source(
     split: Split | None = None,
     header_row: int | None = None,
     quoting: Quoting | None = None,
+    keeps_bad_cells: bool = False,
 ) -> OpenedSource:
     """Opens `source` with the job's `mapping`. `split` selects files in a folder that has several splits; the other
     options are those of `read_rows`. Raises DataError if nothing is found."""
@@ -111,6 +112,7 @@ def open_source(
         split=split,
         header_row=header_row,
         quoting=quoting,
+        keeps_bad_cells=keeps_bad_cells,
     )
 
 
@@ -125,6 +127,7 @@ def _open_files(
     split: Split | None,
     header_row: int | None,
     quoting: Quoting | None,
+    keeps_bad_cells: bool,
 ) -> OpenedSource:
     """Opens a `source` that consists of files, local or downloaded; the arguments are those of `open_source`."""
     listing = download(source, split) if is_url(source) else _list_local_files(source, mapping, split)
@@ -158,6 +161,7 @@ def _open_files(
             find_day_fields=find_day_fields,
             quoting=quoting,
             wants_plain_text=set(columns) == {"text"},  # the mapping `text`, or a LLaMA-Factory corpus
+            keeps_bad_cells=keeps_bad_cells,
         )
         return read_pieces(file)
 
