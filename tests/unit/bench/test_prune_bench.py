@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
@@ -26,10 +27,9 @@ def test_the_first_seed_of_everything_comes_before_the_second():
 
 @pytest.mark.slow
 def test_the_tables_of_a_tiny_model_resume_from_their_rows(tmp_path, monkeypatch, capsys):
-    lines = "".join(json.dumps({"mr": f"name[{index}]", "ref": f"It is {index}."}) + "\n" for index in range(24))
     (tmp_path / "e2e_nlg").mkdir()
-    for file in bench.DATA["e2e"].files:
-        (tmp_path / file).write_text(lines)
+    for file, numbers in zip(bench.DATA["e2e"].files, (range(24), range(24, 48)), strict=True):
+        write_jsonl(tmp_path / file, [{"mr": f"name[{number}]", "ref": f"It is {number}."} for number in numbers])
     monkeypatch.setenv("LMRAY_BENCH_DATA", str(tmp_path))
     monkeypatch.setattr(bench, "MODEL", str(tiny_model_folder(tmp_path / "model")))
     small = replace(bench.DATA["e2e"], num_validation_rows=4, calibration_rows=4, max_new_tokens=2)
