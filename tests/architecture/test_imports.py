@@ -126,6 +126,7 @@ import importlib, json, pkgutil, sys, traceback
 import torch
 import lmray
 
+sys.modules.update(tenacity=None, webencodings=None, xopen=None)  # a cluster of the previous release lacks them
 asked = []
 
 def ask(*_):

@@ -1,4 +1,7 @@
-"""Reads a text file, compressed or not. A byte order mark or the job names its encoding, else it is UTF-8."""
+"""Reads a text file, compressed or not. A byte order mark or the job names its encoding, else it is UTF-8.
+
+The functions import their libraries, since an export and a report import this module on a cluster that lacks them.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
-
-import webencodings
-from xopen import xopen
 
 from lmray.data.limits import MAX_ROW_BYTES
 from lmray.errors import DataError
@@ -72,6 +72,8 @@ def check_decoded(text: str, name: str, line: int = 1) -> str:
 
 @contextmanager
 def _decompress(path: Path) -> Iterator[BinaryIO]:
+    from xopen import xopen
+
     # Given no name, xopen goes by the content. Browsers decompress `x.csv.gz`, and keep its name.
     with (
         open(path, "rb") as named,
@@ -82,6 +84,8 @@ def _decompress(path: Path) -> Iterator[BinaryIO]:
 
 
 def _choose_codec(path: Path, encoding: str | None) -> str:
+    import webencodings
+
     # One `encoding` serves all files of a job, and most encodings would turn UTF-8 into other letters without an error.
     if encoding is None or _has_utf8_letters(path):
         encoding = "utf-8"
