@@ -17,6 +17,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoTokenizer
 
 from lmray.context import RunContext
+from lmray.models.loading.tokenizer import remove_call_line
 from lmray.models.precision import mixed_precision
 from lmray.models.vision.processor import load_processor
 from lmray.testing.families import make_image_bytes
@@ -42,6 +43,7 @@ def encode_prompt(folder: Path, *, has_image: bool) -> Inputs:
     if tokenizer.chat_template is None:
         ids = tokenizer.encode(PROMPT)
     else:
+        tokenizer.chat_template = remove_call_line(tokenizer.chat_template)  # a decision model's would refuse `PROMPT`
         turn = {"role": "user", "content": PROMPT}
         if PROMPT not in tokenizer.apply_chat_template([turn], tokenize=False):  # LLaVA's template renders only parts
             turn = {"role": "user", "content": [{"type": "text", "text": PROMPT}]}
