@@ -154,19 +154,23 @@ def test_a_chat_model_answers_with_its_system_message_and_decoding(adapter, base
     assert chat(ask, ASKED, source=str(write("gguf") / "tuned.gguf")) == expected[:1]
 
 
-def test_the_plain_call_is_greedy_also_where_logits_tie(base, write, tmp_path):
+def test_the_readme_is_greedy_where_logits_tie_and_a_trainer_can_save_the_model(base, write, tmp_path):
     model = AutoModelForCausalLM.from_pretrained(base, dtype="bfloat16")
     model.lm_head.weight.data[132:] = model.lm_head.weight.data[:132]
-    model.generation_config.num_beams = 2
+    model.generation_config.update(num_beams=2, length_penalty=2.0, early_stopping=True)
     model.save_pretrained(tmp_path / "tied")
     tiny_tokenizer().save_pretrained(tmp_path / "tied")
     ModelCall(decoding="greedy").save(tmp_path / "tied")
     register(tmp_path / "tied")
 
-    ids = torch.tensor([[5, 9, 7]])
+    inputs = tiny_tokenizer().apply_chat_template(ASKED, add_generation_prompt=True, return_tensors="pt")
     greedy = {"do_sample": False, "num_beams": 1, "repetition_penalty": 1.0}
-    expected = model.generate(ids, max_new_tokens=NUM_TOKENS, **greedy)
-    assert torch.equal(AutoModelForCausalLM.from_pretrained(write()).generate(ids, max_new_tokens=NUM_TOKENS), expected)
+    expected = model.generate(**inputs, max_new_tokens=NUM_TOKENS, **greedy)[0, -NUM_TOKENS:]
+    names = run_readme(write())
+    assert names["answer"](ASKED)[:NUM_TOKENS] == tiny_tokenizer().decode(expected)
+
+    names["model"].generation_config.pad_token_id = 1  # a `Trainer` sets the special tokens
+    names["model"].save_pretrained(tmp_path / "again")
 
 
 def test_an_adapter_is_loaded_with_its_rope_scaling(adapter, base, write, ask):

@@ -18,7 +18,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import torch
-from transformers import AutoModelForCausalLM, GenerationConfig
+from transformers import AutoModelForCausalLM
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -86,7 +86,6 @@ def main(source: str, target: str, scheme: str, group_size: str, sequences: str,
 
     head = next(name for name, module in model.named_modules() if module is model.get_output_embeddings())
     apply_modifier(model, make_modifier(scheme, int(group_size), head), rows)
-    model.generation_config = GenerationConfig()  # transformers may refuse to save the model's, which lmray copies back
     model.save_pretrained(target, save_compressed=True)
 
 

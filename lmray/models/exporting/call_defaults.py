@@ -25,7 +25,10 @@ from lmray.models.transformers_internals import CHAT_TEMPLATE_FILE, LEGACY_PROCE
 from lmray.store.storage.files import write_atomic, write_json
 
 GENERATION_CONFIG = "generation_config.json"
-SEARCH_SETTINGS = ("num_beams", "no_repeat_ngram_size")
+GREEDY_TEMPERATURE = 1e-6
+"""Stands for greedy decoding in a generation config, though it breaks ties at random. vLLM ignores `do_sample`, and
+transformers refuses to save a temperature without sampling, so its `Trainer` would fail at the first checkpoint."""
+SEARCH_SETTINGS = ("num_beams", "length_penalty", "early_stopping", "no_repeat_ngram_size")
 """Settings of a base model that only transformers reads, and with which it would neither be greedy nor sample."""
 DEFAULT_TEMPLATE = "default"
 DECISION_REFUSAL = (
@@ -44,9 +47,7 @@ def write_decoding(folder: Path, *, trust_remote_code: bool = False) -> None:
     path = folder / GENERATION_CONFIG
     config = {key: value for key, value in read_object(path).items() if key not in (*PENALTIES, *SEARCH_SETTINGS)}
     if call.temperature is None:
-        # transformers reads only the first, and vLLM only the second. Any temperature above 0 would break the ties of
-        # 16-bit logits at random.
-        config |= {"do_sample": False, "temperature": 0.0}
+        config |= {"do_sample": True, "temperature": GREEDY_TEMPERATURE}
     else:
         config = {key: value for key, value in config.items() if key not in TRUNCATIONS}
         config |= {"do_sample": True, "temperature": call.temperature, "top_k": 0}  # transformers' default is 50
@@ -58,7 +59,7 @@ def write_decoding(folder: Path, *, trust_remote_code: bool = False) -> None:
         if isinstance(eos_id, int) and eos_id not in stop_ids:
             stop_ids.append(eos_id)
     if stop_ids:
-        config["eos_token_id"] = stop_ids
+        config["eos_token_id"] = stop_ids if len(stop_ids) > 1 else stop_ids[0]
     write_json(path, config)
 
 

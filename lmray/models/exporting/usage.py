@@ -299,6 +299,7 @@ class Usage:
 
         if scaled := self._find_scaled_settings():
             lines.append(f"config = AutoConfig.from_pretrained({base})")
+            lines.append('assert hasattr(config.get_text_config(), "rope_parameters"), "this needs transformers 5"')
             lines.append(f"config.get_text_config().update({scaled!r})")
             base += ", config=config"
         lines.append(f"base = {auto_class}.from_pretrained({base})")
@@ -331,6 +332,8 @@ class Usage:
             if self._call.system_message:
                 lines.append(f'system_message = {self._read(CALL_FILE)}["system_message"]')
                 supply = SUPPLY_CODE.format(content=self._wrap("system_message"))
+        elif self._call.decoding == "greedy":
+            decoding = ", do_sample=False"  # the generation config would break ties at random
 
         if self._is_chat:
             lines.append(CHAT_CODE.format(supply=supply, renderer="processor" if self._has_processor else "tokenizer"))

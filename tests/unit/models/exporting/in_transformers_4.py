@@ -87,6 +87,7 @@ def read_exports(root: Path) -> None:
             model = PeftModel.from_pretrained(load_model(Path(base)), str(folder))
         else:
             model = load_model(folder)
+            model.save_pretrained(folder.with_name("saved-again"))  # which checks the generation config
         outputs = compute_outputs(model, AutoTokenizer.from_pretrained(folder))
         save_file(outputs, folder.with_name("outputs.safetensors"))
 

@@ -193,9 +193,10 @@ def test_an_export_decodes_as_it_was_scored(tmp_path, temperature, expected):
     tiny_tokenizer().save_pretrained(tmp_path)
     write_decoding(tmp_path)
 
-    assert read_sampling_defaults(tmp_path) == {"temperature": temperature} | expected  # what vLLM reads
+    assert read_sampling_defaults(tmp_path) == {"temperature": temperature or 1e-6} | expected  # what vLLM reads
     config = GenerationConfig.from_pretrained(tmp_path)
-    assert (config.do_sample, config.eos_token_id) == (temperature > 0, [tiny_tokenizer().eos_token_id])
+    assert config.eos_token_id == tiny_tokenizer().eos_token_id
+    config.validate(strict=True)  # as transformers does before it saves a changed config
 
 
 def test_merging_pruning_and_quantizing_keep_the_call(workspace, run):
