@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -23,6 +23,7 @@ from lmray.store.metrics.names import UNQUANTIZED_PREFIX, get_metric
 
 if TYPE_CHECKING:
     from lmray.evaluate.confidence import TaskScores
+    from lmray.job.gate import Gate
 
 ACCURACY = "eval.accuracy"
 MACRO_F1 = "eval.macro_f1"
@@ -58,8 +59,8 @@ class Evidence:
     """Its main score beside that of the version in production, or of an earlier one; see `is_former`."""
     is_former: bool = False
     """Whether `change` is against a version that has left production since."""
-    limits: Collection[tuple[str, str]] = ()
-    """Each metric and rival, BASE_MODEL or PRODUCTION, for which a gate has stated a limit that the version has met."""
+    limits: Sequence[Gate] = ()
+    """The gates that it has passed, and the constraints of its sweep."""
     replaces_compressed: bool = False
     """Whether the other version of `change` is pruned or quantized too, and is no larger."""
 
@@ -143,14 +144,12 @@ def is_compressed(origin: Mapping[str, Any]) -> bool:
 def _compute_allowed_loss(evidence: Evidence, name: str, rival: str, rival_score: float) -> float:
     """By how much the job has allowed the score `name` to be worse than that of `rival`, for a smaller model.
 
-    A limit that the job states decides. Without one, pruning may cost the share of the score that it takes of the
-    weights. Quantizing may cost what it is measured to cost, or else the share that its accuracy check allows.
+    Pruning may cost the share of the score that it takes of the weights. Quantizing may cost what it is measured to
+    cost, or else the share that its accuracy check allows. A gate or a constraint may allow more.
     """
     origin = evidence.origin
     if not is_compressed(origin):
         return 0.0
-    if (name, rival) in evidence.limits or name in origin.get("constrained", ()):
-        return math.inf
 
     sign = 1 if _get_direction(evidence, name) == "min" else -1
     kept_share = 1 - origin.get("pruned_share", 0.0)
@@ -163,8 +162,16 @@ def _compute_allowed_loss(evidence: Evidence, name: str, rival: str, rival_score
         kept_share *= 1 - origin.get("quantization_limit", 0.0)
 
     if name.endswith("loss"):  # the share is then of a token's probability
-        return cost - math.log(kept_share)
-    return cost + (1 - kept_share) * abs(rival_score)
+        allowed = cost - math.log(kept_share)
+    else:
+        allowed = cost + (1 - kept_share) * abs(rival_score)
+
+    for gate in (gate for gate in evidence.limits if gate.metric == name):
+        if (gate.base and rival == BASE_MODEL) or (gate.production and rival == PRODUCTION):
+            allowed = max(allowed, sign * gate.number)
+        elif not gate.base and not gate.production and gate.number:  # the default gate `> 0` states no limit
+            allowed = max(allowed, sign * (gate.number - rival_score))
+    return allowed
 
 
 def _describe_allowed_loss(allowed: float) -> str:

@@ -13,8 +13,8 @@ from typing import Any
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.evaluate.verdict import BASE_MODEL, Evidence, PromotionRefusedError, find_objections, is_compressed
 from lmray.evaluate.verdict import PRODUCTION as PRODUCTION
+from lmray.evaluate.verdict import Evidence, PromotionRefusedError, find_objections, is_compressed
 from lmray.job.gate import Gate
 from lmray.serve import promotion_warnings
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
@@ -29,7 +29,7 @@ from lmray.store.artifacts.overview import (
     overturns,
 )
 from lmray.store.artifacts.stages import check_stage, has_held
-from lmray.store.artifacts.verdicts import Verdict, read_verdicts
+from lmray.store.artifacts.verdicts import read_verdicts
 from lmray.store.audit.log import record
 from lmray.store.audit.owners import is_colleague
 from lmray.store.storage.target import format_local_option
@@ -116,12 +116,13 @@ def propose_promotion(registry: Artifacts, ref: ArtifactRef | str, stage: str) -
         return ProposedPromotion(version, stage, held, scores, ())
 
     verdicts = read_verdicts(store, version)
+    passed_gates = [text for verdict in verdicts for text in verdict.list_compared(passed=True)]
     evidence = Evidence(
         version.metrics,
         version.origin,
         evaluations=_read_evaluations(registry, version),
         gate_refusals=[verdict.describe_refusal() for verdict in verdicts if not verdict.passed],
-        limits=_list_limits(verdicts),
+        limits=[Gate.parse(text) for text in (*passed_gates, *version.origin.get("constraints", ()))],
         failed_check=find_failed_check(store, version),
         change=scores if stage == PRODUCTION else None,
         replaces_compressed=previous is not None and _is_as_compressed(previous, version),
@@ -130,19 +131,6 @@ def propose_promotion(registry: Artifacts, ref: ArtifactRef | str, stage: str) -
     if stage == PRODUCTION and not objections:
         objections = _find_earlier_loss(registry, version, history, evidence)
     return ProposedPromotion(version, stage, held, scores, objections)
-
-
-def _list_limits(verdicts: Sequence[Verdict]) -> set[tuple[str, str]]:
-    """`Evidence.limits`. A gate on a number limits the loss against both rivals, unless that number is 0."""
-    limits = set()
-    for verdict in verdicts:
-        for gate in map(Gate.parse, verdict.list_compared(passed=True)):
-            is_threshold = gate.base is None and gate.production is None and gate.number != 0
-            if gate.base or is_threshold:
-                limits.add((gate.metric, BASE_MODEL))
-            if gate.production or is_threshold:
-                limits.add((gate.metric, PRODUCTION))
-    return limits
 
 
 def _find_earlier_loss(

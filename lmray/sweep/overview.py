@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
@@ -209,9 +208,9 @@ def register_trial(
     candidate = replace(candidate, base=output.extend_base(candidate.base))
 
     # A constraint states how much of a score a pruned or quantized trial may lose.
-    met = [bound.metric for bound in job.bounds if bound.passes(trial.metrics.get(bound.metric, math.nan))]
-    if met and is_compressed(candidate.origin):
-        candidate = replace(candidate, origin={**candidate.origin, "constrained": met})
+    if job.bounds and is_compressed(candidate.origin):
+        constraints = [bound.text for bound in job.bounds]
+        candidate = replace(candidate, origin={**candidate.origin, "constraints": constraints})
     return register_model(registry, output.artifact, candidate, verification, metrics=select_model_metrics(trial))
 
 

@@ -105,6 +105,15 @@ def add_limited(registry: Registry) -> Artifact:
     return version
 
 
+def add_overtaken(registry: Registry) -> Artifact:
+    """A quantized version that has passed the default gate against a production far weaker than today's."""
+    version = registry.replace(0.5, 0.5, quantization_limit=0.01)
+    outcome = GateResult("eval.accuracy >= production.eval.accuracy - 0.02", True, 0.5, 0.48).describe()
+    record_verdict(registry.artifacts.store, version.ref, Verdict("nightly", "train", True, (outcome,)))
+    registry.artifacts.promote(registry.add(0.9).ref, "production")
+    return version
+
+
 BELOW_BASE = {"metrics": {"base.accuracy": 0.9}, "base_margins": {"eval.accuracy": 0.1}}
 BAD: dict[str, Callable[[Registry], Artifact]] = {
     "the gate of step": add_gated,
@@ -114,6 +123,7 @@ BAD: dict[str, Callable[[Registry], Artifact]] = {
     "in production, beyond": lambda registry: registry.replace(0.9, 0.5),
     "which was in production": add_outlasting,
     "allows a loss of only": lambda registry: registry.replace(0.9, 0.5, quantization_limit=0.01),
+    "a loss of only 0.02": add_overtaken,
     "most frequent label": lambda registry: registry.add(0.5, most_frequent_label={"eval.accuracy": 0.5}),
 }
 """By the words of its refusal."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from itertools import islice
 from typing import Any
@@ -137,6 +137,12 @@ class _Measurement:
     scores: Scores
     quantization: str | None
     """None for a score without `model.quantization`. Else it stands for that setting, which no digest tells."""
+    asked: str | None = None
+    """As in `Evaluation`. None for a registration."""
+
+    def is_quantized_like(self, other: _Measurement) -> bool:
+        """An evaluation need not tell its quantization, but equal settings have the same one."""
+        return self.quantization == other.quantization or (self.asked is not None and self.asked == other.asked)
 
 
 def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> ScoreChange | None:
@@ -181,7 +187,7 @@ def _read_measurements(store: Store, version: Artifact) -> list[_Measurement]:
         evaluations += islice(Evaluations(store).of_version(version.ref, oldest_first=True), 1)
     measurements = [_Measurement(0.0, Scores.from_version(version), version.scored_quantization)]
     for one in evaluations:
-        measurements.append(_Measurement(one.time, one.scores, None if one.is_unquantized else one.asked))
+        measurements.append(_Measurement(one.time, one.scores, None if one.is_unquantized else one.asked, one.asked))
     return measurements
 
 
@@ -197,7 +203,7 @@ def _recall_measurements(
             is_known = (name, one.scores.digests.get(name), one.quantization) in known
             if "delta" in difference and name in one.scores.metrics and not is_known:
                 metrics[name] = one.scores.metrics[name] - difference["delta"]
-        recalled.append(_Measurement(one.time, Scores(metrics, one.scores.digests), one.quantization))
+        recalled.append(replace(one, scores=Scores(metrics, one.scores.digests)))
     return recalled
 
 
@@ -210,7 +216,7 @@ def _list_comparisons(
     main_scores = _list_main_scores([one.scores for one in of_new], plugin)
     has_task_score = any(score.metric in plugin or not _is_loss(score.metric) for score in main_scores)
 
-    pairs = [(before, after) for before in of_old for after in of_new if before.quantization == after.quantization]
+    pairs = [(before, after) for before in of_old for after in of_new if before.is_quantized_like(after)]
     pairs.sort(key=lambda pair: sorted((one.time for one in pair), reverse=True), reverse=True)
     comparisons = []
     for before, after in pairs:
@@ -219,7 +225,7 @@ def _list_comparisons(
             continue
 
         old, new = shared
-        alike = [one for one in of_new if one.quantization == after.quantization]
+        alike = [one for one in of_new if one.is_quantized_like(after)]
         interval = _find_paired_interval(old_ref, old, new, alike)
         interval = interval or combine_intervals(new.metric, before.scores, after.scores)
         # DPO, for one, raises the loss of a better model.

@@ -503,7 +503,7 @@ def _register(
         scores = {metric: value for metric, value in metrics.items() if is_score(metric) or metric == SEEN_ROWS}
         digests = candidate.origin.get("score_digests", {})
         if not Scores.from_version(version).has(Scores(scores, digests)):
-            asked = make_digest(["ending", dump_for_run_key(job.evaluate)])
+            asked = make_digest(["ending", dump_for_run_key(job.evaluate), candidate.to_artifact().scored_quantization])
             intervals = candidate.origin.get("score_intervals", {})
             measured = Scores(scores, digests, intervals, list_differences(scores, candidate.origin))
             evaluation = Evaluation.from_scores(

@@ -12,6 +12,7 @@ from lmray.job import FederateJob, SweepJob
 from lmray.launcher.summary import StoreAccess, summarize
 from lmray.serve.promotion import propose_promotion
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.evaluations import Evaluations
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 from tests.support.in_process import run_in_process
@@ -53,10 +54,10 @@ def make_harmful_job(make_job):
     return partial(make_job, range(30, 40), range(50, 58), answer="z" * 60, model__source="artifact:good")
 
 
-def sweep(job, rate):
+def sweep(job, rate, **fields):
     space = {"train.learning_rate": {"choice": [rate, 1.1 * rate]}}
     tree = {"kind": "sweep", "name": "search", "storage": job.storage, "job": dump(job), "space": space}
-    tree |= {"objectives": {"eval.loss": "min"}, "search": {"num_trials": 2}}
+    tree |= {"objectives": {"eval.loss": "min"}, "search": {"num_trials": 2}, **fields}
     engine = SerialEngine(decode(SweepJob, Document("sweep", tree)))
     return engine.run(), engine.evaluated
 
@@ -69,6 +70,14 @@ def test_a_winner_that_is_worse_than_its_base_model_is_refused(make_harmful_job,
     result, evaluated = sweep(make_harmful_job(), 0.05)
     assert evaluated == [["base", "tuned"]]
     assert "worse than its base model" in list_objections(artifacts, result), result.metrics
+
+
+def test_a_pruned_winner_may_lose_what_its_constraint_allows(make_harmful_job, artifacts):
+    job = make_harmful_job(method={"name": "prune", "remaining": 0.9})
+    result, _ = sweep(job, 0.05, constraints={"eval.loss": "<= 100"})
+    assert not list_objections(artifacts, result)
+    (evaluation,) = Evaluations(artifacts.store).of_version(result.artifact)
+    assert evaluation.differences["base model"]["eval.loss"]["low"] > 0.2
 
 
 def test_quantizing_does_not_excuse_a_broken_training(make_harmful_job, artifacts):

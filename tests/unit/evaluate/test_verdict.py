@@ -7,6 +7,7 @@ import pytest
 from lmray.components.tasks.base import ScoredExample
 from lmray.components.tasks.macro_f1 import MacroF1
 from lmray.evaluate.verdict import Evidence, compare_evaluated, describe_comparisons, find_objections
+from lmray.job.gate import Gate
 from lmray.result_details import ModelDetails
 from lmray.store.artifacts.evaluations import Scores
 from lmray.store.artifacts.overview import MainScore, ScoreChange
@@ -114,10 +115,6 @@ def test_without_a_paired_interval_the_two_intervals_must_not_overlap():
         ({"pruned_share": 0.2}, {"eval.f1": 0.5, "base.f1": 0.7}, True),
         ({"pruned_share": 0.2}, {"eval.loss": 1.2, "base.loss": 1.0}, False),
         ({"pruned_share": 0.2}, {"eval.loss": 1.3, "base.loss": 1.0}, True),
-        ({"pruned_share": 0.2, "constrained": ["eval.f1"]}, {"eval.f1": 0.1, "base.f1": 0.7}, False),
-        ({"pruned_share": 0.2, "constrained": ["eval.f1"]}, {"eval.f1": 0.0, "base.f1": 0.7}, True),
-        ({"pruned_share": 0.2, "constrained": ["model.bytes"]}, {"eval.f1": 0.1, "base.f1": 0.7}, True),
-        ({"constrained": ["eval.f1"]}, {"eval.f1": 0.1, "base.f1": 0.7}, True),
         ({"quantization_limit": 0.15}, {"eval.f1": 0.6, "base.f1": 0.7}, False),
         ({"quantization_limit": 0.01}, {"eval.f1": 0.6, "base.f1": 0.7}, True),
         ({"quantization_limit": 0.01}, {"eval.loss": 7.06, "train.unquantized_loss": 7.05, "base.loss": 0.96}, True),
@@ -128,6 +125,29 @@ def test_without_a_paired_interval_the_two_intervals_must_not_overlap():
 def test_a_smaller_model_may_lose_only_what_its_job_allows(origin, metrics, is_refused):
     margins = {"base_margins": {"eval.f1": 0.01, "eval.loss": 0.01}}
     assert bool(find_objections(Evidence(metrics, origin | margins))) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("limit", "metrics", "is_refused"),
+    [
+        ("eval.f1 >= 0.1", {"eval.f1": 0.1, "base.f1": 0.7}, False),
+        ("eval.f1 >= 0.3", {"eval.f1": 0.1, "base.f1": 0.7}, True),  # it has passed on other rows
+        ("eval.f1 >= 0", {"eval.f1": 0.0, "base.f1": 0.7}, True),
+        ("eval.f1 > 0", {"eval.f1": 0.1, "base.f1": 0.7}, True),
+        ("eval.f1 <= 0.99", {"eval.f1": 0.1, "base.f1": 0.7}, True),
+        ("model.bytes <= 1e9", {"eval.f1": 0.1, "base.f1": 0.7}, True),
+        ("eval.f1 >= base.f1 - 0.6", {"eval.f1": 0.1, "base.f1": 0.7}, False),
+        ("eval.f1 >= production.eval.f1 - 0.6", {"eval.f1": 0.1, "base.f1": 0.7}, True),
+        ("eval.f1 >= base.f1 in every group", {"eval.f1": 0.6, "base.f1": 0.7}, False),
+        ("eval.loss <= 2", {"eval.loss": 2.0, "base.loss": 1.0}, False),
+        ("eval.loss <= base.loss + 0.5", {"eval.loss": 2.0, "base.loss": 1.0}, True),
+    ],
+)
+def test_a_stated_limit_excuses_only_its_own_loss_of_a_smaller_model(limit, metrics, is_refused):
+    margins = {"base_margins": {"eval.f1": 0.01, "eval.loss": 0.01}}
+    limits = [Gate.parse(limit)]
+    assert bool(find_objections(Evidence(metrics, {"pruned_share": 0.2} | margins, limits=limits))) == is_refused
+    assert find_objections(Evidence(metrics, margins, limits=limits))
 
 
 def test_a_smaller_model_gets_no_allowance_against_one_that_is_as_small():

@@ -100,6 +100,12 @@ def test_only_scores_of_the_same_quantization_are_paired(rivals):
     assert add(old, 0.5, "rows", asked="fp4").is_worse
 
 
+def test_an_evaluation_that_does_not_tell_its_quantization_is_paired_with_one_of_the_same_settings(rivals):
+    old, new, add = rivals
+    add(old, 0.9, "rows", asked="nightly")  # as lmray 0.5.0 has recorded it
+    assert add(new, 0.7, "rows", asked="nightly", is_unquantized=True).is_comparable
+
+
 @pytest.mark.parametrize("better", ["min", "max"])
 def test_a_plugins_main_score_is_compared_in_its_direction(rivals, better):
     old, new, add = rivals
