@@ -68,9 +68,23 @@ def hash_system_message(example: Example) -> int:
 
 def _hash_columns(example: Example) -> int:
     """The hash of the row's filled cells. They count as text, since a CSV file has no other type."""
-    cells = drop_embedded({name: value for name, value in example.columns.items() if value is not None and value != ""})
-    texts = {name: json.dumps(value, sort_keys=True, default=str).strip('"') for name, value in cells.items()}
+    cells = drop_embedded(_to_json_tree(example.columns))
+    filled = {name: value for name, value in cells.items() if value not in (None, "")}
+    texts = {name: json.dumps(value, sort_keys=True, default=str).strip('"') for name, value in filled.items()}
     return _hash_text(repr(sorted(texts.items())))
+
+
+def _to_json_tree(value: object) -> object:
+    """A plug-in's mapping may fill the columns with arrays, sets, or keys that are no text."""
+    if isinstance(value, np.ndarray):
+        return value.tolist()
+    if isinstance(value, Mapping):
+        return {str(key): _to_json_tree(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_to_json_tree(item) for item in value]
+    if isinstance(value, set | frozenset):  # its order differs from process to process
+        return sorted(map(str, value))
+    return value
 
 
 @lru_cache(maxsize=16)

@@ -4,6 +4,7 @@ import json
 import re
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from lmray.data.base import Example
@@ -124,6 +125,18 @@ def test_an_id_hides_no_twin_from_an_environment():
 
     trained = collect_task_fingerprints([make_row("One?", 1), make_row("Two?", 2)])
     assert find_seen([make_row("One?", 3), make_row("Three?", 4)], trained).tolist() == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("cell", "same"),
+    [(np.arange(3), [0, 1, 2]), ({(0, 1): "wall", "size": 2}, {"size": 2, (0, 1): "wall"}), ({0, 8}, {8, 0})],
+)
+def test_a_task_is_known_by_cells_that_json_lacks(cell, same):
+    def make(board, seed):
+        return Example(({"role": "user", "content": "Play."},), "rows:1", {"board": board, "seed": seed})
+
+    trained = collect_task_fingerprints([make(cell, seed) for seed in range(5)])
+    assert find_seen([make(same, 0), make(same, 9)], trained).tolist() == [True, False]
 
 
 def test_every_fraction_of_the_data_has_the_same_validation_rows(make_training, write):
