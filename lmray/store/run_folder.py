@@ -5,6 +5,7 @@ A file that only one package reads is named there. `lmray.store.runs.layout` has
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 from collections.abc import Mapping
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from lmray.store.storage.files import LARGE_BYTES, read_json, sha256_file, write_json
+from lmray.store.storage.files import LARGE_BYTES, read_json, sha256_file, to_json, write_atomic, write_json
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_record
 
@@ -49,12 +50,18 @@ class RunFolder:
         return (self.path / self.RESULT).is_file()
 
     def write_result(self, fields: Mapping[str, Any]) -> None:
-        was_finished = self.is_finished
-        write_json(self.path / self.RESULT, with_format(fields))
-        if was_finished:  # its other files may have been edited by now
+        content = to_json(with_format(fields)).encode()
+        if self.is_finished:  # its other files may have been edited by now
+            write_atomic(self.path / self.RESULT, content)
             self.relist(self.RESULT)
-        else:
-            write_json(self.path / self.WRITTEN, with_format({"files": _describe_files(self.path)}))
+            return
+
+        # The list comes first. A run that is killed after its result counts as finished, and would never get one.
+        files = _describe_files(self.path)
+        files.pop(self.WRITTEN, None)
+        files[self.RESULT] = {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}
+        write_json(self.path / self.WRITTEN, with_format({"files": files}))
+        write_atomic(self.path / self.RESULT, content)
 
     def relist(self, *names: str) -> None:
         """Updates the entries of the files `names`, which lmray has just written again, if the run has a list."""
