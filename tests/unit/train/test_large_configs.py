@@ -52,7 +52,10 @@ def publish(hub, repo: str, config, folder: Path) -> None:
     if processor := PROCESSORS.get(config.model_type):
         tokenizer = load_tokenizer(tiny_family_folder(folder.with_name("tiny"), config.model_type))
         write_json(folder / "processor_config.json", processor.settings)
-        write_json(folder / "preprocessor_config.json", processor.image_settings | {"patch_size": 16})
+        image_settings = processor.image_settings | {"patch_size": 16}
+        if config.model_type == "qwen3_vl":  # the rule keeps a model's own limit if that is lower than lmray's
+            image_settings["size"] = {"shortest_edge": 256**2, "longest_edge": 4096**2}
+        write_json(folder / "preprocessor_config.json", image_settings)
     tokenizer.save_pretrained(folder)
     config.save_pretrained(folder)
     files = {one.name: one.read_bytes() for one in folder.iterdir()}
