@@ -22,7 +22,15 @@ from lmray.data.cells.text import list_names
 from lmray.data.columns.kinds import list_columns
 from lmray.data.columns.names import COMPLETION_WORDS, find_by_name
 from lmray.data.columns.roles import find_prompt
-from lmray.data.guessing.guess import UnsureGuessError, inspect_source, read_head, to_fields, try_detect
+from lmray.data.guessing.guess import (
+    UnsureGuessError,
+    guess_table,
+    inspect_source,
+    may_be_cover,
+    read_head,
+    to_fields,
+    try_detect,
+)
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.text import Text
 from lmray.data.sources.detect import detect
@@ -199,6 +207,9 @@ def guess_prompt_mapping(
         return None
     if detected is not None and continues_text and try_detect(head) is not None:
         return None
+    if detected is None and opened.notes and may_be_cover(guess_table(head), opened.notes, num_rows=len(head)):
+        found = f"has {len(head)} row(s), which may be the workbook's cover"
+        raise UnsureGuessError(f"data source `{source.source}`", found, hint="; ".join(opened.notes))
     return _guess_columns(source, head, option)
 
 

@@ -15,7 +15,14 @@ from typing import Any
 from lmray.data.base import DataRow
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.data.readers.data_file import CODE_FENCE, SAMPLE_CHARS, DataFile, raise_error
-from lmray.data.readers.quoting import JOINED_DELIMITERS, follows_csv_quoting, has_quoted_cell, split_line
+from lmray.data.readers.quoting import (
+    JOINED_DELIMITERS,
+    MIN_SWALLOWED_LINES,
+    check_long_record,
+    follows_csv_quoting,
+    has_quoted_cell,
+    split_line,
+)
 from lmray.data.readers.tables import MAX_HEADER_SEARCH, SEPARATOR_LINE, Record, convert_records, find_header
 from lmray.data.values import ERROR_VALUES
 from lmray.errors import DataError
@@ -24,6 +31,8 @@ DELIMITERS = (",", ";", "\t", "|")
 POSITION_NAME = re.compile(r"column [1-9]\d*")
 """Matches the name of a column of a file without a header."""
 _SAMPLE_RECORDS = 200
+_MARKDOWN_RULE = re.compile(r"\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:? *)?")
+"""Matches the line below the header of a Markdown table."""
 _CLOSING_FENCE = re.compile(r"`{3,}|~{3,}")
 
 
@@ -110,7 +119,7 @@ def _open_reader(file: DataFile, dialect: CsvDialect, lines: Iterable[str], *, s
 def _protect_quotes(lines: Iterable[str], delimiter: str, is_quoted: Callable[[], bool]) -> Iterator[str]:
     """Yields `lines` as CSV. `is_quoted` reads the whole file, so it is only called when a line needs the answer."""
     for line in lines:
-        if has_quoted_cell(line, delimiter) and not is_quoted():
+        if '"' in line and has_quoted_cell(line, delimiter) and not is_quoted():
             cells = (cell.replace('"', '""') for cell in split_line(line, delimiter))
             yield delimiter.join(f'"{cell}"' for cell in cells)
         else:
@@ -188,10 +197,10 @@ def _read_records(reader: Any, file: DataFile) -> Iterator[Record]:
     line = 1
     follows_blank = False
     while True:
-        where = f"{file.name}:{line}"
         try:
             record = next(reader, None)
         except csv.Error as error:
+            where = f"{file.name}:{line}"
             if "field limit" in str(error):
                 raise make_size_error(where) from None
             problem = _make_malformed_error(file, where, error, reader.line_num - line)
@@ -202,8 +211,11 @@ def _read_records(reader: Any, file: DataFile) -> Iterator[Record]:
             record = []
         if record is None:
             return
+        if reader.line_num - line >= MIN_SWALLOWED_LINES and reader.dialect.strict:  # a sample is read leniently
+            check_long_record(record, reader.dialect.delimiter, file, line)
         is_blank = not any(map(str.strip, record))
-        if not is_blank:
+        is_rule = line <= 3 and _MARKDOWN_RULE.fullmatch(reader.dialect.delimiter.join(record))
+        if not is_blank and not is_rule:
             errors = [column for column, cell in enumerate(record) if cell in ERROR_VALUES]
             yield Record(line, record, follows_blank, errors)
         line = reader.line_num + 1

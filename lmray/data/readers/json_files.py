@@ -69,13 +69,14 @@ def read_json_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:
     elif second and _is_multiline(file, first):
         yield from _read_objects(file)
     else:
-        lines = (line for line in file.iter_numbered_lines() if not _FENCE_LINE.match(line[1]))
+        lines = (line for line in file.iter_numbered_lines() if line[1][0] == "{" or not _FENCE_LINE.match(line[1]))
         yield from _split_lines(file, lines) if second else _parse_lines(file, lines, is_single_line=True)
 
 
 def _read_unfenced(file: DataFile) -> str:
     """The whole text, in which the lines of a code fence are blank."""
-    return _FENCE_LINE.sub("", file.read_all())
+    text = file.read_all()
+    return _FENCE_LINE.sub("", text) if "```" in text or "~~~" in text else text
 
 
 def _split_lines(file: DataFile, lines: Iterable[tuple[int, str]]) -> Iterator[JsonLines]:

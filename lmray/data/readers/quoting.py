@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Literal
 
+from lmray.data.readers.data_file import DataFile
 from lmray.errors import DataError
 
 JOINED_DELIMITERS = ("\t", "|")
@@ -21,6 +22,11 @@ MIN_SWALLOWED_LINES = 5
 """So many lines in a row, each with all cells of a row, are not one cell by chance."""
 MAX_EVIDENCE = 1000
 """The search ends after this many rows with a quoted cell."""
+_TWO_READINGS = "has a cell in quotes, which may be CSV's quoting or a part of the text"
+_HINT = (
+    "set `quoting: none` if each line is a row and its quotes are text, "
+    "or `quoting: csv` if pandas or a spreadsheet wrote the file"
+)
 
 Evidence = Literal["needed", "escaped", "separator", "unclear", "broken"]
 """What the quotes of a row look like. `needed`: without them, it would not be a row. `escaped`: as `csv` writes a cell
@@ -56,14 +62,22 @@ def follows_csv_quoting(lines: Iterable[tuple[int, str]], delimiter: str, header
     if quoted and not found["broken"] and (found["needed"] or not survey.has_bare_quote):
         return True
 
-    problem = "has a cell in quotes, which may be CSV's quoting or a part of the text"
+    problem = _TWO_READINGS
     if found["broken"]:
         problem += f"; the quotes in line {found['broken'][0]} do not follow CSV's rules"
-    hint = (
-        "set `quoting: none` if each line is a row and its quotes are text, "
-        "or `quoting: csv` if pandas or a spreadsheet wrote the file"
-    )
-    raise DataError(f"{name}:{min(quoted or found['unclear'])}", problem, hint=hint)
+    raise DataError(f"{name}:{min(quoted or found['unclear'])}", problem, hint=_HINT)
+
+
+def check_long_record(cells: Sequence[str], delimiter: str, file: DataFile, number: int) -> None:
+    """Raises DataError if the record that begins on line `number` may be rows that were joined with commas or
+    semicolons, and that two stray quotes enclose."""
+    if file.quoting is not None or delimiter in JOINED_DELIMITERS or len(cells) < 2:
+        return
+    if any(len(split_line(line, delimiter)) != len(cells) for line in delimiter.join(cells).split("\n")):
+        return
+    # The cells of a joined file hold no delimiter, and its quotes are not doubled.
+    if not any(f"{delimiter} " in line or '""' in line for _, line in file.iter_numbered_lines()):
+        raise DataError(f"{file.name}:{number}", _TWO_READINGS, hint=_HINT)
 
 
 class _Survey:

@@ -139,7 +139,9 @@ def _open_files(
     # A relative path does not show the partition folders that it starts in.
     partitions = sorted({repr(found) for found in listing.partitions.values() if found})
 
+    wants_plain_text = set(_list_columns(mapping) or columns) == {"text"}  # `text`, or a LLaMA-Factory corpus
     columns = (*columns, *_list_columns(mapping))
+    text_files = dict[bool, str]()
     hashed = set(input_files)
     find_day_fields = cache(partial(scan_day_fields, files))
 
@@ -160,15 +162,32 @@ def _open_files(
             partitions=listing.partitions.get(path, ()),
             find_day_fields=find_day_fields,
             quoting=quoting,
-            wants_plain_text=set(columns) == {"text"},  # the mapping `text`, or a LLaMA-Factory corpus
+            wants_plain_text=wants_plain_text,
             keeps_bad_cells=keeps_bad_cells,
         )
+        if mapping is None and file.kind in (".txt", ".text"):
+            return _check_same_shape(read_pieces(file), file.name, text_files)
         return read_pieces(file)
 
     rows = mapping.read_rows(files, read) if mapping else chain.from_iterable(map(read, files))
     joins_files = mapping is not None and type(mapping).read_rows is not Mapping.read_rows
     pieces = None if joins_files else chain.from_iterable(map(split_file, files))
     return OpenedSource(iter(rows), mapping, (*inputs, *partitions, *notes), notes, pieces=pieces, files=files)
+
+
+def _check_same_shape(
+    pieces: Iterator[DataRow | RowBlock], name: str, earlier: dict[bool, str]
+) -> Iterator[DataRow | RowBlock]:
+    """Yields the `pieces` of the text file `name`. `earlier` has a file of its source with running text, under True,
+    and one with rows, under False. Raises DataError once it has both."""
+    for first in pieces:
+        earlier.setdefault(isinstance(first, DataRow) and "text" in first.value, name)
+        if len(earlier) > 1:
+            found = f"has the lines of a table or labeled lines, but {earlier[True]} is running text"
+            hint = "if all files are running text, set `mapping: {name: text}`; else name only those of one kind"
+            raise DataError(earlier[False], found, hint=hint)
+        yield first
+        yield from pieces
 
 
 def _list_columns(mapping: Mapping | None, definition: dict[str, Any] | None = None) -> tuple[str, ...]:

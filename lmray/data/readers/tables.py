@@ -62,6 +62,10 @@ def convert_records(
 
     for record in _convert_literals(records):
         where = f"{file.name}:{record.number}"
+        if len(record.cells) == len(names) and not (record.errors or omitted or duplicates):
+            yield DataRow(where, _zip_cells(names, record.cells))
+            continue
+
         cells = ["" if column in omitted else cell for column, cell in enumerate(record.cells)]
         misplaced = {} if delimiter is None else _find_misplaced(names, cells, where, delimiter)
         error_values = {}

@@ -13,8 +13,9 @@ from lmray.data.guessing.guess import inspect_source
 from lmray.data.guessing.labels import _count_cells, _judge, read_labels
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
-from lmray.data.spec import DataSource, DataSpec
+from lmray.data.spec import DataSource, DataSpec, PromptSource
 from lmray.errors import DataError
+from lmray.generate.choices import guess_prompt_mapping
 from lmray.testing.jobs import write_jsonl
 
 
@@ -177,6 +178,11 @@ def test_a_cover_sheet_or_labels_alone_are_no_plain_text(tmp_path):
         inspect_source(str(tmp_path / "book.xlsx"))
     with pytest.raises(DataError, match="`label`"):
         inspect_source(str(tmp_path / "book.xlsx"), sheet="Tickets")
+
+    with pytest.raises(DataError, match=r"(?s)cover.*Tickets"):
+        guess_prompt_mapping(PromptSource(source=str(tmp_path / "book.xlsx")), [], option="")
+    chosen = PromptSource(source=str(tmp_path / "book.xlsx"), sheet="Sheet")
+    assert guess_prompt_mapping(chosen, [], option="") == Columns(prompt="Quarterly report")
 
 
 def test_minus_one_is_no_label_among_words():

@@ -126,6 +126,19 @@ def test_two_readings_are_refused_at_their_line(tmp_path, texts):
     assert read(tmp_path / "t.tsv", by_joining(table), quoting="csv") != table[1:]
 
 
+@pytest.mark.parametrize("delimiter", ",;")
+def test_two_stray_quotes_join_no_rows_of_a_csv_file(tmp_path, delimiter):
+    table = [[text.replace(",", ""), label] for text, label in make_tickets()]
+    table[5][0] = '"Overdue'
+    table[15][0] = 'I need 27"'
+    with pytest.raises(DataError, match=r"(?s)t\.csv:6.*`quoting: none`"):
+        read(tmp_path / "t.csv", by_joining(table, delimiter))
+    assert read(tmp_path / "t.csv", by_joining(table, delimiter), quoting="none") == table[1:]
+
+    table = [NAMES[:2], [f"A table{delimiter} please", "Here:" + f"\n1{delimiter}2" * 9]]
+    assert read(tmp_path / "t.csv", by_csv(table, delimiter)) == table[1:]
+
+
 def test_excel_quotes_the_cells_that_have_a_comma(tmp_path):
     (tmp_path / "t.txt").write_bytes('Frage\tAntwort\r\n"Wo, bitte?"\tDort\r\nWann?\tJetzt\r\n'.encode("utf-16"))
     assert [row.value["Frage"] for row in read_rows(tmp_path / "t.txt")] == ["Wo, bitte?", "Wann?"]

@@ -40,6 +40,7 @@ def read_by_hint(source):
         *("{text}|{label}", "{text} ||| {label}", "{text} => {label}", "{text}@{label}", "{text}, {label}"),
         *("__label__{label} {text}", "{text} __label__{label}", "{label}: {text}", "[{label}] {text}"),
         *("{label} {text}", "{label} - {text}", "{label}, {text}", "{text} ({label})", "{text} {label}"),
+        *("{text} [SEP] {label}", "{label}_!_{text}", "{text}\x01{label}", "{text}~{label}", "{label}::{text}"),
     ],
 )
 def test_labeled_lines_stop_with_a_mapping_that_reads_every_line(tmp_path, form):
@@ -80,6 +81,75 @@ def test_lines_that_only_look_like_json_rows_are_refused(tmp_path, form):
 @pytest.mark.parametrize("form", ["{text}", "\t{text}", "- {text}", "{text} Please, look at it.", "{text} And so on,"])
 def test_running_text_stays_text(tmp_path, form):
     assert inspect_source(write(tmp_path / "book.txt", form)).mapping == Text()
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "2026-01-01 12:00:{n:02} INFO worker {n} started",
+        "2026-01-01 12:00:{n:02},123 - app - worker {n} started",
+        "Jan 10 02:00:{n:02} host sshd[{n}]: session opened for user u{n}",
+        '10.0.0.1 - - [10/Jan/2026:12:00:{n:02} +0000] "GET /{n} HTTP/1.1" 200 {n}',
+        "1:{n} And there was light.",
+        "x = f({n});",
+    ],
+)
+def test_logs_verses_and_code_stay_text(tmp_path, form):
+    (tmp_path / "a.txt").write_text("".join(form.format(n=n) + "\n" for n in range(30)))
+    assert inspect_source(str(tmp_path / "a.txt")).mapping == Text()
+
+
+@pytest.mark.parametrize("form", ["{label} {text}", "{text} team_{label}", "{label}.5 {text}", "#t{label} {text}"])
+def test_a_file_may_be_sorted_by_its_labels(tmp_path, form):
+    lines = [form.format(label=n // 100, text=f"ticket {n} " + "is wrong " * 100 + "again") for n in range(200)]
+    (tmp_path / "train.txt").write_text("\n".join(lines))
+    assert [list(row.value) for row in read_rows(tmp_path / "train.txt")] == [["column 1", "column 2"]] * 200
+
+
+@pytest.mark.parametrize("form", ["{label} {text}", "{label}, {text}", "{text} team_{label}"])
+def test_a_few_texts_may_lack_their_capital_and_full_stop(tmp_path, form):
+    texts = ["it is wrong", *(text for text, _ in PAIRS[1:])]
+    lines = [form.format(label=label, text=text) for text, (_, label) in zip(texts, PAIRS, strict=True)]
+    (tmp_path / "train.txt").write_text("\n".join(lines))
+    assert [prompt for prompt, _ in read_by_hint(str(tmp_path / "train.txt"))] == texts
+
+
+def test_the_rule_of_a_markdown_table_is_no_row(tmp_path):
+    write(tmp_path / "train.txt", "| {text} | {label} |", "| Frage | Kategorie |\n|---|:---:|\n")
+    assert [row.value["Frage"].strip() for row in read_rows(tmp_path / "train.txt")] == [text for text, _ in PAIRS]
+
+
+def test_a_lone_carriage_return_ends_a_line_only_in_a_file_that_begins_so(tmp_path):
+    for written, read in [("One\r\n10 %\r20 %\n", "One\n10 %\r20 %\n"), ("One\rTwo\r", "One\nTwo\n")]:
+        (tmp_path / "a.txt").write_bytes(written.encode())
+        assert [row.value for row in read_rows(tmp_path / "a.txt")] == [{"text": read}]
+
+
+def test_long_lines_may_have_many_labels(tmp_path):
+    (tmp_path / "train.txt").write_text("".join(f"team{n % 20}: {'It is wrong. ' * 300}\n" for n in range(60)))
+    assert len(list(read_rows(tmp_path / "train.txt"))) == 60
+
+
+@pytest.mark.parametrize("delimiter", "\t,;")
+def test_a_table_may_have_empty_cells(tmp_path, delimiter):
+    rows = [("Frage", "Kategorie"), *((text, label if n % 4 else "") for n, (text, label) in enumerate(PAIRS))]
+    (tmp_path / "train.txt").write_text("".join(delimiter.join(row) + "\n" for row in rows))
+    assert [tuple(row.value.values()) for row in read_rows(tmp_path / "train.txt")] == rows[1:]
+
+
+def test_a_known_header_of_labeled_lines_is_no_row(tmp_path):
+    write(tmp_path / "train.txt", "Hello, {text},{label}", "text,label\n")
+    expected = [{"text": f"Hello, {text}", "label": label} for text, label in PAIRS]
+    assert [row.value for row in read_rows(tmp_path / "train.txt")] == expected
+
+
+def test_labeled_lines_among_running_texts_are_named_with_the_setting_that_reads_all(tmp_path):
+    write(tmp_path / "book.txt", "{text}")
+    write(tmp_path / "play.txt", "{label}: {text}")
+    with pytest.raises(DataError, match=r"(?s)play\.txt.*book\.txt.*`mapping: \{name: text\}`"):
+        list(open_source(str(tmp_path), None).rows)
+    filtered = open_source(str(tmp_path), Text(), columns=("language",))
+    assert [list(row.value) for row in filtered.rows] == [["text"], ["text"]]
 
 
 def test_a_column_may_hold_its_own_name(tmp_path):
