@@ -15,6 +15,7 @@ from typing import Any
 from lmray.data.base import DataRow
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.data.readers.data_file import CODE_FENCE, SAMPLE_CHARS, DataFile, raise_error
+from lmray.data.readers.encodings import choose_codec
 from lmray.data.readers.quoting import (
     JOINED_DELIMITERS,
     MIN_SWALLOWED_LINES,
@@ -83,8 +84,19 @@ def read_csv(file: DataFile, dialect: CsvDialect | None = None) -> Iterator[Data
 
 def read_records(file: DataFile, dialect: CsvDialect) -> Iterator[Record]:
     """The records of `file` that are not blank, with its header and any lines above that."""
-    reader = _open_reader(file, dialect, file.iter_lines(), strict=True)
+    reader = _open_reader(file, dialect, _iter_table_lines(file), strict=True)
     return _drop_code_fence(_read_records(reader, file), file)
+
+
+def _iter_table_lines(file: DataFile) -> Iterator[str]:
+    """The lines of `file`. A line break in a cell becomes a line feed, unless the file is UTF-8 and not of an old Mac.
+    Stored runs know their rows by that text."""
+    lines = file.iter_lines()
+    first = next(lines, "")
+    lines = chain([first], lines)
+    if choose_codec(file.path, file.encoding) == "utf-8" and not first.endswith("\r"):
+        return lines
+    return (line.replace("\r\n", "\n").replace("\r", "\n") for line in lines)
 
 
 def find_sheet_rows(file: DataFile, lines: Collection[int]) -> dict[int, int]:

@@ -39,7 +39,7 @@ def iter_text(path: Path, name: str, encoding: str | None = None, *, by_line: bo
     only its own row. Raises DataError, for the file `name`, and OSError.
     """
     try:
-        codec = _choose_codec(path, encoding)
+        codec = choose_codec(path, encoding)
         with _decompress(path) as file:
             text = io.TextIOWrapper(file, codec, errors="surrogateescape", newline="")
             read = text.readline if by_line else text.read
@@ -83,7 +83,8 @@ def _decompress(path: Path) -> Iterator[BinaryIO]:
         yield file
 
 
-def _choose_codec(path: Path, encoding: str | None) -> str:
+def choose_codec(path: Path, encoding: str | None) -> str:
+    """The name of the codec in which `path` is read, if its job gives `encoding`."""
     import webencodings
 
     # One `encoding` serves all files of a job, and most encodings would turn UTF-8 into other letters without an error.

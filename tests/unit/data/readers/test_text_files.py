@@ -180,3 +180,10 @@ def test_a_note_is_written_from_its_dialogue(tmp_path):
     with pytest.raises(UnsureGuessError) as caught:
         inspect_source(str(tmp_path / "mts.json"))
     assert "{prompt: dialogue, completion: section_text}" in re.findall(r"--mapping '(.+?)'", str(caught.value.hint))[0]
+
+
+@pytest.mark.parametrize(("encoding", "line_break"), [("utf-8", "\r\n"), ("utf-16", "\n"), ("cp1252", "\n")])
+def test_a_line_break_in_a_cell_is_that_of_stored_runs(tmp_path, encoding, line_break):
+    (tmp_path / "a.csv").write_bytes('text,label\r\n"Grüße\r\nAna",other\r\n'.encode(encoding))
+    (row,) = open_source(str(tmp_path / "a.csv"), None, encoding=encoding).rows
+    assert row.value["text"] == f"Grüße{line_break}Ana"
