@@ -43,14 +43,14 @@ def spec(path, *, weight: float = 1.0, **changes) -> DataSpec:
 @pytest.fixture
 def rows_read(monkeypatch) -> list[str]:
     """The location of every row read from a file."""
-    read, read_rows = [], sources.read_rows
+    read, parse_pieces = [], sources.parse_pieces
 
-    def record_rows(path, shown, **options):
-        for row in read_rows(path, shown, **options):
+    def record_rows(pieces, bad_row):
+        for row in parse_pieces(pieces, bad_row):
             read.append(row.where)
             yield row
 
-    monkeypatch.setattr(sources, "read_rows", record_rows)
+    monkeypatch.setattr(sources, "parse_pieces", record_rows)
     return read
 
 
