@@ -106,7 +106,8 @@ def test_rows_are_prompted_as_in_training(model_folder, tmp_path, caplog):
     messages = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "topic: t1\nprompt: say it"}]
     expected = complete(model.export(tmp_path / "out"), messages)
     assert expected != complete(model_folder, messages)
-    assert expected != complete(tmp_path / "out", messages[1:])
+    assert expected == complete(tmp_path / "out", messages[1:])  # the export holds the system message
+    assert expected != complete(tmp_path / "out", [{"role": "system", "content": "Other rules."}, messages[1]])
 
     frame = pd.DataFrame([{"prompt": "say it", "topic": "t1", "rules": "Be brief."}])
     assert model.generate(frame, max_tokens=12) == [expected]
