@@ -24,6 +24,8 @@ MAX_OTHER_SHARE = 0.1
 """So many of the lines may lack the shape of the others. They may be a header, or damaged."""
 MIN_TABLE_LINES = 3
 MIN_LABELED_LINES = 6
+MIN_LINES_PER_WORD = 10
+"""A word that begins a line is taken for a label only if such words begin so many lines each."""
 MAX_SEARCHED_LINES = 200_000
 """So many lines are searched for labels that the first lines do not show, as in a file that is sorted by them."""
 FASTTEXT_PREFIX = "__label__"
@@ -48,6 +50,8 @@ class LineShape:
     """The group whose values must recur. None if no running text has this shape."""
     min_labels: int = 1
     """One label is enough where a sign sets it apart, since a file may be sorted by its labels."""
+    is_like_a_word: bool = False
+    """Whether nothing but the other lines tells the label from the first word of a sentence."""
 
 
 _FASTTEXT_LABELS = rf"{FASTTEXT_PREFIX}[^\s,]+(?:[\s,]+{FASTTEXT_PREFIX}[^\s,]+)*+"
@@ -59,6 +63,7 @@ _MARKED_SHAPES = (
 )
 _LABELED_SHAPES = (
     LineShape(re.compile(rf"(\w+{_COLON}[\w-]+) (.+)"), label=1),  # TREC's `DESC:manner How ...`
+    LineShape(re.compile(rf"\w+=({_LABEL})[,;]? +\w+=(.+)"), 1, 2),
     LineShape(re.compile(rf"[\[(<【]({_LABEL})[\])>】]:?\s*(.+)"), label=1),
     LineShape(
         re.compile(rf"({_LABEL})(?:\s?(?:::|{_COLON}|[：;|~])|,(?=\S)|(?<!-) [-–] (?!- ))\s*(?!//)(.+)"), label=1
@@ -72,6 +77,7 @@ _LABELED_SHAPES = (
     LineShape(re.compile(rf"({_LABEL}), (.+)"), 1, 2),
     LineShape(re.compile(r"(.+[.!?。]) +([\w-]+)"), 2, 2),
     LineShape(re.compile(rf"(.+) ({_NO_WORD}|[01A-Z])"), 2, 2),
+    LineShape(re.compile(r"([a-z][\w-]*) +(\S+ .+)"), 1, 2, is_like_a_word=True),
 )
 
 
@@ -164,8 +170,15 @@ def _find_shape(
 def _labels_recur(lines: Iterable[str], shape: LineShape) -> bool:
     if shape.label is None:
         return True
-    labels = Counter(match[shape.label] for match in map(shape.pattern.fullmatch, lines) if match)
-    return shape.min_labels <= len(labels) <= labels.total() / 2
+    matches = list(filter(None, map(shape.pattern.fullmatch, lines)))
+    labels = {match[shape.label] for match in matches}
+    if not shape.is_like_a_word:
+        return shape.min_labels <= len(labels) <= len(matches) / 2
+
+    # Sentences begin with many different words, and have those words in other places too.
+    if not shape.min_labels <= len(labels) <= len(matches) / MIN_LINES_PER_WORD:
+        return False
+    return 2 * sum(labels.isdisjoint(match[2].split()) for match in matches) > len(matches)
 
 
 def _read_labeled_lines(file: DataFile, shape: LineShape) -> Iterator[DataRow]:

@@ -187,3 +187,15 @@ def test_a_line_break_in_a_cell_is_that_of_stored_runs(tmp_path, encoding, line_
     (tmp_path / "a.csv").write_bytes('text,label\r\n"Grüße\r\nAna",other\r\n'.encode(encoding))
     (row,) = open_source(str(tmp_path / "a.csv"), None, encoding=encoding).rows
     assert row.value["text"] == f"Grüße{line_break}Ana"
+
+
+@pytest.mark.parametrize("form", ["{label} {text}", "label={label} text={text}"])
+def test_a_label_may_look_like_a_word_of_its_text(tmp_path, form):
+    pairs = [(("spam", "ham")[n % 2], f"call me at {n} today") for n in range(40)]
+    (tmp_path / "a.txt").write_text("".join(form.format(label=label, text=text) + "\n" for label, text in pairs))
+    assert [tuple(row.value.values()) for row in read_rows(tmp_path / "a.txt")] == pairs
+
+
+def test_sentences_in_lower_case_stay_text(tmp_path):
+    (tmp_path / "a.txt").write_text("".join(f"{('the', 'a')[n % 2]} cat saw the dog {n} times\n" for n in range(40)))
+    assert inspect_source(str(tmp_path / "a.txt")).mapping == Text()
